@@ -517,7 +517,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, consumer: c }
             exp_annotations:
-              summary: "c has 2 failed messages that will not be retried"
+              summary: "c has 2 dead letters that need a deploy or an operator"
               description: >-
                 Run `handstamp dlq list c`. Fix the cause, then replay or drop them.
               runbook: docs/operations/runbook.md#handstampretriesended
@@ -869,7 +869,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, consumer: x }
             exp_annotations:
-              summary: "x is paused by an operator or its park limit"
+              summary: "x is paused by an operator or for unrecorded calls"
               description: >-
                 It does not resume by itself. `handstamp consumers list` shows the reason. Fix the cause, then run
                 `handstamp consumers resume x`.

@@ -108,7 +108,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.consumer }} has {{ $value }} failed messages that will not be retried"
+          summary: "{{ $labels.consumer }} has {{ $value }} dead letters that need a deploy or an operator"
           description: >-
             Run `handstamp dlq list {{ $labels.consumer }}`. Fix the cause, then replay or drop them.
           runbook: docs/operations/runbook.md#handstampretriesended
@@ -470,7 +470,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.consumer }} is paused by an operator or its park limit"
+          summary: "{{ $labels.consumer }} is paused by an operator or for unrecorded calls"
           description: >-
             It does not resume by itself. `handstamp consumers list` shows the reason. Fix the cause, then run
             `handstamp consumers resume {{ $labels.consumer }}`.

@@ -19,6 +19,7 @@ use handstamp_ops::health::Health;
 use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::pauses::Pauses;
 use handstamp_ops::tasks::poller::KnownWork;
+use handstamp_ops::tasks::slowdowns::Slowdowns;
 
 pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) pool: Pool<DB>,
@@ -28,6 +29,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) health: Health,
     pub(crate) reporters: Reporters,
     pub(crate) pauses: Pauses,
+    pub(crate) slowdowns: Slowdowns,
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent batches of each Kafka group and each queue.
     pub(crate) max_running: usize,

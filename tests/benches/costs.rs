@@ -111,6 +111,7 @@ fn scheduler(messages: Vec<Message>, batch_size: usize) {
         shares: true,
         parks_stuck: false,
         circuit_breaker: false,
+        retries_parked: true,
         restarts: Restarts::default(),
     };
     let assigned = Event::Assigned { tp, epoch, start: Some(NextOffset(0)), lane };

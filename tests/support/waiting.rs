@@ -25,6 +25,7 @@ pub fn dispatcher() -> Dispatcher {
         retry: RetryPolicy { attempts: 1, on_failure: OnFailure::Park, parks_stuck: false },
         park_limit: None,
         circuit_breaker: false,
+        retries_parked: true,
         is_leased: true,
         drain: Millis(0),
         seed: 0,

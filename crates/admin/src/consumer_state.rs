@@ -12,7 +12,7 @@ use handstamp_inbox::status::heartbeats::Heartbeat;
 pub(crate) enum ConsumerState {
     Halted,
     Stopped,
-    /// An operator or the park limit has paused it.
+    /// An operator has paused it, or its calls could not be recorded.
     Paused,
     /// A process reports a problem, or due messages have no worker.
     Degraded,

@@ -53,6 +53,8 @@ pub struct BatchReport {
     pub handlers: Millis,
     /// How many of its records the handler applied.
     pub applied: usize,
+    /// How many it stored for later.
+    pub stored: usize,
     /// How many of its records became dead letters.
     pub parked: usize,
     /// How many of those will be retried on a schedule.
@@ -68,6 +70,8 @@ pub struct BatchReport {
     /// Whether the circuit breaker covers the failure even if the handler's options disable it. See
     /// [`CallEnd::needs_breaker`](crate::CallEnd::needs_breaker).
     pub needs_breaker: bool,
+    /// Whether an external call went unanswered, and only an operator can find out whether it acted.
+    pub needs_lookup: bool,
     /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed batch, the
     /// index of its last parked record.
     pub culprit: Option<usize>,
@@ -91,12 +95,4 @@ pub struct BatchReport {
     pub postponed: usize,
     /// How many subtransactions have written, if it has several messages and the server reports it.
     pub subtransactions: Option<u32>,
-}
-
-impl BatchReport {
-    /// Returns how many dead letters count towards the park limit. A pause would also stop scheduled retries, so only
-    /// those count that need an operator.
-    pub(crate) fn towards_park_limit(&self) -> usize {
-        self.parked.saturating_sub(self.scheduled)
-    }
 }

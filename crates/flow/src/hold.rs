@@ -7,6 +7,8 @@ use crate::Order;
 pub enum Prospect {
     /// It has a retry scheduled.
     Retry,
+    /// The program cannot read it, or crashes on it. Another build may apply it.
+    Deploy,
     /// An operator can fix its cause, and replay it.
     Replay,
     /// It can never apply: it was rejected, is a collision, or has no event key.
@@ -16,8 +18,6 @@ pub enum Prospect {
 /// Which of a handler's dead letters hold back later messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HoldRule {
-    /// All of them, because the handler has asked for order by key.
-    Always,
     UnlessHopeless,
     /// For a message without a key. It holds back every other such message, so that must end without an operator.
     WhileRetried,
@@ -38,21 +38,25 @@ impl HoldRule {
     pub fn of(order: Order, is_stored: bool, source: SourceOrder) -> Self {
         match order {
             Order::None => Self::Never,
-            _ if source.has_key && order.is_by_key(is_stored) => Self::Always,
-            _ if !source.is_kept => Self::Never,
-            _ if source.has_key => Self::UnlessHopeless,
-            _ => Self::WhileRetried,
+            _ if source.has_key && (source.is_kept || order.is_by_key(is_stored)) => Self::UnlessHopeless,
+            _ if source.is_kept => Self::WhileRetried,
+            _ => Self::Never,
         }
     }
 
     #[must_use]
     pub fn holds(self, prospect: Prospect) -> bool {
         match self {
-            Self::Always => true,
             Self::UnlessHopeless => prospect != Prospect::Hopeless,
             Self::WhileRetried => prospect == Prospect::Retry,
             Self::Never => false,
         }
+    }
+
+    /// Returns whether another build retries a dead letter. That must not put it behind a message that it should precede.
+    #[must_use]
+    pub fn awaits_deploy(self, prospect: Prospect) -> bool {
+        prospect == Prospect::Deploy && self != Self::WhileRetried
     }
 }
 
@@ -65,8 +69,8 @@ mod tests {
         for (order, is_stored, has_key, is_kept, expected) in [
             (Order::Partition, false, true, true, [true, true, false]),
             (Order::Partition, false, true, false, [false; 3]),
-            (Order::Partition, true, true, false, [true; 3]),
-            (Order::Key, false, true, true, [true; 3]),
+            (Order::Partition, true, true, false, [true, true, false]),
+            (Order::Key, false, true, true, [true, true, false]),
             (Order::Key, false, false, true, [true, false, false]),
             (Order::Partition, false, false, true, [true, false, false]),
             (Order::Partition, true, false, false, [false; 3]),
@@ -75,6 +79,8 @@ mod tests {
             let rule = HoldRule::of(order, is_stored, SourceOrder { has_key, is_kept });
             let holds = [Prospect::Retry, Prospect::Replay, Prospect::Hopeless].map(|it| rule.holds(it));
             assert_eq!(holds, expected, "{order:?}, {is_stored}, {has_key}, {is_kept}");
+            assert_eq!(rule.holds(Prospect::Deploy), expected[1]);
+            assert_eq!(rule.awaits_deploy(Prospect::Deploy), expected[0] == expected[1]);
         }
     }
 }

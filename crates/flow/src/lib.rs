@@ -15,6 +15,7 @@
 
 mod batch;
 mod declaration;
+mod deploy;
 mod handler;
 pub mod health;
 mod hold;
@@ -33,14 +34,14 @@ pub mod waiting;
 
 pub use self::batch::{BatchReport, Outcome, STORE_BATCH, TransactionTask};
 pub use self::declaration::{DeclarationStep, DeclarationWatch, StoredDeclaration};
+pub use self::deploy::{Build, BuildCrash, CrashTrial, MAX_RELEASE_AGE};
 pub use self::handler::call_groups::{CallGroupSizer, CallStep, GroupCandidate, RecordedStatements};
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
-pub use self::handler::failure_policy::FailurePolicy;
+pub use self::handler::failure_policy::{FailurePolicy, OnFailure};
 pub use self::handler::ingest::IngestThrottle;
 pub use self::handler::isolation::IsolationBudget;
-pub use self::handler::park_limit::{OnFailure, ParkLimiter};
 pub use self::handler::rate_limit::{RateDecision, RateLimit};
 pub use self::handler::retry::{RetryPolicy, ends_attempts, outage_delay, serialization_delay};
 pub use self::handler::retry_schedule::RetrySchedule;

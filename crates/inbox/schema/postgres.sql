@@ -113,6 +113,8 @@ CREATE TABLE handstamp.consumers (
     is_renamed boolean NOT NULL DEFAULT false,
     -- Whether the idempotency keys of its external calls begin with `db=`. Providers may know an older consumer's keys.
     has_call_prefix boolean NOT NULL DEFAULT true,
+    -- The build whose workers have slowed it, until a success or `consumers resume`.
+    slowed_build bigint,
     PRIMARY KEY (id),
     UNIQUE (name)
 );
@@ -120,7 +122,7 @@ CREATE TABLE handstamp.consumers (
 -- How often a queue's message crashed a worker. Kafka's counts are in `progress`.
 CREATE TABLE handstamp.crashes (
     consumer smallint NOT NULL,
-    -- A hash that identifies the message across deliveries. See `crash_id`.
+    -- A hash that identifies the message across deliveries, or with a count of 0 a build that crashed. See `crash_id` and `BuildMarker`.
     message bigint NOT NULL,
     -- A running attempt counts until it returns.
     crashes integer NOT NULL,
@@ -209,6 +211,8 @@ CREATE TABLE handstamp.dead_letters (
     failure_job text,
     -- The name of the timer that submitted it.
     timer_name text,
+    -- The build that could not read it, or that parked it as `crashed`, if another build is to try it.
+    failed_build bigint,
     PRIMARY KEY (id)
 );
 
@@ -322,10 +326,10 @@ CREATE INDEX dead_letters_unrelayed ON handstamp.dead_letters
     (id)
     WHERE relayed_at IS NULL AND closed_at IS NULL AND reason <> 'stored'::text AND "offset" IS NOT NULL;
 
--- `count_unretried`, `resume_retries` and `handstamp.poll` find failed messages that have no scheduled retry.
+-- `unattended`, `resume_retries` and `handstamp.poll` find the dead letters that need a deploy or an operator.
 CREATE INDEX dead_letters_unretried ON handstamp.dead_letters
     (consumer, parked_at)
-    WHERE replay_at IS NULL AND closed_at IS NULL AND reason = 'failed'::text;
+    WHERE replay_at IS NULL AND closed_at IS NULL AND (reason = 'failed'::text OR failed_build IS NOT NULL OR order_key IS NOT NULL AND (reason <> 'blocked'::text OR replay_error = 'stopped by an operator'::text));
 
 -- Each consumer's `on_dead`: the consumer that gets its failure jobs.
 CREATE TABLE handstamp.failure_handlers (
@@ -2103,7 +2107,8 @@ BEGIN
                    WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL
                    ORDER BY event_key LIMIT 1)
         UNION ALL (SELECT 'unretried' FROM handstamp.dead_letters
-                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason = 'failed' AND replay_at IS NULL
+                   WHERE is_full AND consumer = c.id AND replay_at IS NULL AND closed_at IS NULL AND (reason = 'failed' OR failed_build IS NOT NULL
+                     OR order_key IS NOT NULL AND (reason <> 'blocked' OR replay_error = 'stopped by an operator'))
                    ORDER BY parked_at LIMIT 1)
     ) AS facts (kind) WHERE c.name = ANY (names);
     IF NOT has_outbox THEN RETURN; END IF;
@@ -2365,7 +2370,11 @@ BEGIN
     ORDER BY array_position('{decided,applied,waiting,postponed,timer,failed,cancelled}', state), row_id DESC LIMIT 1;
     UPDATE handstamp.dead_letters d
     SET reason = 'stored', replay_at = statement_timestamp(), attempts = 0, replays = 0, taken = 0, replay_error = NULL,
-        retrying_since = NULL, gained_order_key = gained_order_key OR closed_at IS NOT NULL, closed_at = NULL, outcome = NULL
+        retrying_since = NULL, closed_at = NULL, outcome = NULL, failed_build = NULL,
+        -- A job that failed for good has given up its place in its key's order.
+        gained_order_key = gained_order_key OR closed_at IS NOT NULL OR order_key IS NULL,
+        order_key = coalesce(order_key, (SELECT substr(sha256(E'apply\\000'::bytea || nullif(d.message_key, '')), 1, 16)
+                                         FROM handstamp.consumers c WHERE c.id = d.consumer AND c.orders_jobs))
     WHERE d.id = copy.row_id AND d.id = ANY (ids) AND copy.state IN ('failed', 'cancelled') AND erased_at IS NULL;
     RETURN FOUND;
 END $function$;
@@ -2546,7 +2555,7 @@ BEGIN
             AND has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE')) THEN RETURN; END IF;
     ids := ARRAY(SELECT id FROM handstamp.dead_letters
                  WHERE consumer = target AND timer_name = of_name AND closed_at IS NULL
-                   AND (replay_at IS NOT NULL AND taken = 0 AND failure_job IS NULL
+                   AND ((replay_at IS NOT NULL OR failed_build IS NOT NULL) AND taken = 0 AND failure_job IS NULL
                         AND NOT (keeps_periods AND substr(headers, 53, 14) = decode('0000000a706572696f645f647565', 'hex'))) IS TRUE
                  FOR UPDATE);
     IF ids = '{}' THEN RETURN; END IF;
@@ -2665,7 +2674,7 @@ BEGIN
     END IF;
     -- As `order_keys::digest` and `key_hash`.
     IF is_ordered AND run_at IS NULL THEN
-        order_key := substr(sha256(E'apply\\000'::bytea || key_bytes), 1, 16);
+        order_key := substr(sha256(E'apply\\000'::bytea || nullif(key_bytes, '')), 1, 16);
     ELSE
         key_hash := ('x' || encode(sha256(key_bytes), 'hex'))::bit(32)::int4 & 2147483647;
     END IF;

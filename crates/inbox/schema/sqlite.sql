@@ -113,13 +113,15 @@ CREATE TABLE handstamp_consumers (
     -- Unused. Programs of 0.2 read and write it.
     sole_group TEXT,
     -- Whether its next registration in a group may have another handler and another group.
-    is_renamed INTEGER NOT NULL DEFAULT 0
+    is_renamed INTEGER NOT NULL DEFAULT 0,
+    -- The build whose workers have slowed it, until a success or `consumers resume`.
+    slowed_build INTEGER
 ) STRICT;
 
 -- How often a queue's message crashed a worker. Kafka's counts are in `progress`.
 CREATE TABLE handstamp_crashes (
     consumer INTEGER NOT NULL,
-    -- A hash that identifies the message across deliveries. See `crash_id`.
+    -- A hash that identifies the message across deliveries, or with a count of 0 a build that crashed. See `crash_id` and `BuildMarker`.
     message INTEGER NOT NULL,
     -- A running attempt counts until it returns.
     crashes INTEGER NOT NULL,
@@ -206,7 +208,9 @@ CREATE TABLE handstamp_dead_letters (
     -- The id of the job that `on_dead` submitted for it. Only a replay by id runs it again.
     failure_job TEXT,
     -- The name of the timer that submitted it.
-    timer_name TEXT
+    timer_name TEXT,
+    -- The build that could not read it, or that parked it as `crashed`, if another build is to try it.
+    failed_build INTEGER
 ) STRICT;
 
 -- `search::scan` and `poll::run` find due retries.
@@ -295,6 +299,11 @@ CREATE INDEX handstamp_dead_letters_unerased ON handstamp_dead_letters (consumer
 -- `Uncopied::take` finds the dead letters to copy to Kafka.
 CREATE INDEX handstamp_dead_letters_unrelayed ON handstamp_dead_letters (id)
     WHERE relayed_at IS NULL AND closed_at IS NULL AND reason <> 'stored' AND "offset" IS NOT NULL;
+
+-- `unattended` finds the dead letters that need a deploy or an operator.
+CREATE INDEX handstamp_dead_letters_unretried ON handstamp_dead_letters (consumer, parked_at)
+    WHERE replay_at IS NULL AND closed_at IS NULL AND (reason = 'failed' OR failed_build IS NOT NULL
+        OR order_key IS NOT NULL AND (reason <> 'blocked' OR replay_error = 'stopped by an operator'));
 
 -- Each consumer's `on_dead`: the consumer that gets its failure jobs.
 CREATE TABLE handstamp_failure_handlers (

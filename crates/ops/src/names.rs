@@ -289,7 +289,7 @@ pub(super) const UNRETRIED: Metric = define_gauge(
     "handstamp_unretried_dead_letters",
     BY_CONSUMER,
     Unit::Count,
-    "Open dead letters with reason `failed` that will not be retried, and need an operator.",
+    "Open dead letters that need a deploy or an operator: their retries have ended, they hold a key, or the program cannot read them.",
 );
 
 /// Every metric.
@@ -464,7 +464,7 @@ pub(super) const CONSUMER_PAUSED: Metric = define_gauge(
     "handstamp_consumer_paused",
     &["consumer"],
     Unit::Count,
-    "1 while the consumer is paused by an operator or by its park limit, otherwise 0.",
+    "1 while the consumer is paused by an operator or for unrecorded calls, otherwise 0.",
 );
 
 pub(super) const BATCH_MODE: Metric = define_gauge(

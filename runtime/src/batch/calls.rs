@@ -13,6 +13,7 @@ use handstamp_inbox::api::handler::Options;
 use handstamp_inbox::apply::{CallSupervisor, Consumer, DelayedWrite};
 use handstamp_inbox::failure::Failure;
 use handstamp_ops::tasks::pauses::Pauses;
+use handstamp_ops::tasks::slowdowns::Slowdowns;
 
 /// Supervises one consumer's calls, from all its sources.
 pub(super) struct WorkerCalls {
@@ -22,6 +23,7 @@ pub(super) struct WorkerCalls {
     unrecorded: Option<Mutex<UnrecordedCalls>>,
     stopping: watch::Receiver<bool>,
     pauses: Pauses,
+    slowdowns: Slowdowns,
     waiting: Arc<WaitingWork>,
 }
 
@@ -33,13 +35,17 @@ impl WorkerCalls {
             unrecorded: consumer.unrecorded_calls().map(Mutex::new),
             stopping: context.stopping.clone(),
             pauses: context.pauses.clone(),
+            slowdowns: context.slowdowns.clone(),
             waiting: context.resources.waiting(consumer.name(), &context.reporters),
         }
     }
 
     fn limit_exceeded(&self, failure: Option<&Failure>) {
-        let (consumer, limit) = (self.consumer, self.options.failures.park_limit.unwrap_or_default());
-        let cause = failure.map_or_else(|| "its message was parked".to_owned(), ToString::to_string);
+        let (consumer, limit) = (self.consumer, self.options.failures.unrecorded_limit.unwrap_or_default());
+        let cause = failure.map_or_else(
+            || "its message was parked, or its provider did not answer".to_owned(),
+            ToString::to_string,
+        );
         let reason = format!(
             "over {limit} of its external calls may have taken effect, and their results were not recorded; the last \
              because: {cause}"
@@ -60,6 +66,8 @@ impl CallSupervisor for WorkerCalls {
             unrecorded.reset();
         } else if unrecorded.trips(end, is_repeat) {
             self.limit_exceeded(failure);
+        } else if end == CallEnd::Unanswered && unrecorded.is_outage() {
+            self.slowdowns.set(self.consumer, true);
         }
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct WaitingWork {
     pub(crate) added: Notify,
     /// Whether more are ready than the worker will run soon.
     pub(crate) has_backlog: AtomicBool,
+    /// Whether the handler has applied a message since the last lease.
+    pub(crate) has_applied: AtomicBool,
     /// How many redelivered messages were rescued since the last lease.
     pub(crate) suspects: AtomicUsize,
     /// When a successful retry may next bring the others forward.
@@ -108,6 +110,7 @@ impl<DB: Store> BatchResources<DB> {
                 reporter: reporters.reporter(consumer, BatchSource::Database),
                 added: Notify::new(),
                 has_backlog: AtomicBool::default(),
+                has_applied: AtomicBool::default(),
                 suspects: AtomicUsize::default(),
                 retry_all_at: Mutex::new(Instant::now()),
                 delayed_writes: DelayedWrites::default(),

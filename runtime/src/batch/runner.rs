@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
@@ -14,8 +15,9 @@ use crate::context::{WorkerContext, stopped, until_abandoned};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Batch, BatchDone, BatchFailure, Consumer, Task};
+use handstamp_inbox::apply::{Batch, BatchDone, BatchFailure, Consumer, Disposition, Task};
 use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::crashes::BuildMarker;
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind};
 use handstamp_inbox::transaction::Connections;
 
@@ -131,7 +133,11 @@ impl<DB: Store> BatchRunner<DB> {
         // Another batch that waits for a slot would get it before the next record.
         let next = request.next.filter(|_| !self.context.resources.is_contended());
         let followed = next.map(|next| self.connections.followed_by(Arc::clone(next)));
-        permit.run(self.attempt(request, followed.as_ref().unwrap_or(&self.connections))).await
+        let result = permit.run(self.attempt(request, followed.as_ref().unwrap_or(&self.connections))).await;
+        if result.as_ref().is_ok_and(|done| done.dispositions.contains(&Disposition::Applied)) {
+            self.waiting.has_applied.store(true, Ordering::Relaxed);
+        }
+        result
     }
 
     /// Runs a batch's transaction inside its crash marker.
@@ -140,6 +146,21 @@ impl<DB: Store> BatchRunner<DB> {
         if let Some(crashes) = crashes {
             until_abandoned(cancel, crashes.mark()).await.map_err(BatchFailure::elsewhere)?;
         }
+        let pool = &self.context.pool;
+        let is_suspect = crashes.is_some_and(CrashStore::is_isolated) && matches!(batch.task, Task::Apply);
+        // A lost marker costs this build one more crash.
+        let marker = if is_suspect {
+            until_abandoned(cancel, BuildMarker::write(pool, self.id).boxed()).await.ok()
+        } else {
+            None
+        };
+        let remove_marker = || async move {
+            if let Some(marker) = marker
+                && let Err(error) = until_abandoned(cancel, marker.remove(pool).boxed()).await
+            {
+                debug!(%error, "failed to clear a crash marker");
+            }
+        };
         let running = self.consumer.run(connections, messages, batch, Box::pin(stopped(cancel.clone())));
         let excused = async {
             if let Some(crashes) = crashes {
@@ -147,6 +168,7 @@ impl<DB: Store> BatchRunner<DB> {
                 if let Err(error) = crashes.excuse().await {
                     debug!(%error, "failed to clear a crash marker");
                 }
+                remove_marker().await;
             }
             std::future::pending().await
         };
@@ -160,6 +182,7 @@ impl<DB: Store> BatchRunner<DB> {
         {
             debug!(%error, "failed to clear a crash marker");
         }
+        remove_marker().await;
         result
     }
 }

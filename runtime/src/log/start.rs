@@ -436,6 +436,7 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
         on_failure: options.failures.on_failure,
         park_limit: options.failures.park_limit,
         circuit_breaker: options.failures.has_breaker(),
+        retries_parked: options.failures.retry_for.is_some(),
         batch_size: options.broker_batch_size(),
         // A handler that takes a whole batch may rely on its messages being from one partition.
         shares: !consumer.takes_batches(),

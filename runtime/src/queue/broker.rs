@@ -394,9 +394,9 @@ impl<DB: Store> BrokerFeed<DB> {
 
     fn item(&self, delivery: Delivery<AnyReceipt>) -> Item<AnyReceipt> {
         let Delivery { message, receipt, order, redelivered, deliveries, identity, malformed, .. } = delivery;
-        let unit = self.binding.consumer.spec().options.order.unit(order.as_deref(), message.key());
+        let unit = self.binding.consumer.spec().options.order.unit(order.as_deref(), message.ordering_key());
         let arrival = Arrival {
-            key: None,
+            key: message.ordering_key().map(|key| OrderKey(self.hasher.hash_one(key))),
             unit: unit.map(|unit| OrderKey(self.hasher.hash_one(unit))),
             bytes: message.expanded_size(),
             redelivered,

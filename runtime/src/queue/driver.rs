@@ -69,6 +69,7 @@ pub(crate) async fn run<F: Feed>(
     let mut inspect = tokio::time::interval(feed.binding().context.intervals.inspect);
     inspect.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut paused, consumer) = (feed.binding().context.pauses.subscribe(), feed.binding().consumer.name());
+    let mut slowed = feed.binding().context.slowdowns.subscribe();
     let (mut driver, mut is_stopping) = (QueueDriver::new(feed), false);
     let (mut is_starting, mut arrived_by) = (true, None);
     // Holds back the worker's handlers.
@@ -83,6 +84,7 @@ pub(crate) async fn run<F: Feed>(
                 QueueEvent::Drain
             }
             Ok(()) = paused.changed() => QueueEvent::Paused(paused.borrow_and_update().contains_key(consumer)),
+            Ok(()) = slowed.changed() => QueueEvent::Slowed(slowed.borrow_and_update().contains(consumer)),
             _ = inspect.tick() => {
                 driver.inspect();
                 QueueEvent::Tick
@@ -292,9 +294,8 @@ impl<F: Feed> QueueDriver<F> {
             QueueAction::RetryParked => {
                 self.spawn_write(feed.binding().runner.retry_parked());
             }
-            QueueAction::ParkLimitReached => {
-                let Binding { context, consumer, config, .. } = feed.binding();
-                context.pauses.park_limit_reached(consumer.name(), config.park_limit.unwrap_or_default());
+            QueueAction::Slowed(is_slowed) => {
+                feed.binding().context.slowdowns.set(feed.binding().consumer.name(), is_slowed);
             }
             QueueAction::BatchMode(mode) => feed.binding().reporter.set_batch_mode(mode),
             QueueAction::Stop(ticket, reason) => self.stop(ticket, reason),

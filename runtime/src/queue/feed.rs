@@ -49,6 +49,7 @@ impl<DB: Store> Binding<DB> {
             retry: options.failures.retry(),
             park_limit: options.failures.park_limit,
             circuit_breaker: options.failures.has_breaker(),
+            retries_parked: options.failures.retry_for.is_some(),
             is_leased: false,
             drain: context.intervals.drain.into(),
             seed: seed(),

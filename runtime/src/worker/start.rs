@@ -36,6 +36,7 @@ use handstamp_ops::tasks::outcomes::OutcomeMonitor;
 use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
 use handstamp_ops::tasks::poller::{KnownWork, Poller};
 use handstamp_ops::tasks::schedules::ScheduleTask;
+use handstamp_ops::tasks::slowdowns::{SlowdownMonitor, Slowdowns};
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::tasks::timers::TimerTask;
 use handstamp_ops::tasks::unattended::UnattendedMonitor;
@@ -48,6 +49,7 @@ pub(super) async fn start<DB: Store>(
     #[cfg(feature = "kafka")]
     config.log.name_groups(&config.group_prefix).map_err(WorkerError::Configuration)?;
     let (max_running, resources) = config.check()?;
+    handstamp_inbox::db::executable::open();
     let consumers = WorkerConsumer::all(&config);
     consumers.iter().try_for_each(WorkerConsumer::check_late_events)?;
     if config.publishes() || config.has_standby_relay() {
@@ -100,6 +102,7 @@ pub(super) async fn start<DB: Store>(
         health: health.clone(),
         reporters: Reporters::new(&health),
         pauses: Pauses::default(),
+        slowdowns: Slowdowns::default(),
         intervals,
         max_running,
         resources,
@@ -260,7 +263,10 @@ impl<DB: Store> Startup<'_, DB> {
         // Read the pauses first, so that a restart processes no message of a paused consumer.
         let mut monitor = PauseMonitor::new(pool, known, pauses, &registered, health, intervals.replay_poll);
         monitor.refresh().await?;
+        let slowdowns =
+            SlowdownMonitor::start(pool, &context.slowdowns, &registered, intervals.replay_poll).await?;
         tasks.maintain(monitor);
+        tasks.maintain(slowdowns);
 
         for (consumer, id) in consumers.iter().filter_map(|consumer| Some((consumer, consumer.id(scopes)?))) {
             let waiting = WaitingFeed::new(context, Arc::clone(&consumer.handler), id, consumer.workers);
@@ -290,7 +296,7 @@ impl<DB: Store> Startup<'_, DB> {
             })
         };
         tasks.maintain(ScheduleTask::new(pool, known, &registered, intervals.inspect));
-        tasks.maintain(BacklogMonitor::new(pool, known, &registered, stores, *intervals));
+        tasks.maintain(BacklogMonitor::new(pool, known, &registered, stores, health, *intervals));
         tasks.maintain(OutcomeMonitor::new(pool, known, &registered, health, reporters, pauses, *intervals));
         tasks.maintain(UnattendedMonitor::new(pool, health, intervals.catch_up));
         self.runs_waiting = true;

@@ -197,6 +197,7 @@ impl World {
             shares: true,
             parks_stuck: false,
             circuit_breaker: false,
+            retries_parked: true,
             restarts: row.restarts,
         };
         let process = &mut self.processes[index];

@@ -2,7 +2,7 @@
 //!
 //! It models Kafka (offset gaps, evictions, offsets that move back), the database (locks, crashes, unacknowledged
 //! commits, restores), misbehaving handlers and worker processes. Each seed also runs the queue scheduler against a
-//! model of a broker, scheduled retries beside live traffic, jobs, the relay's selection of outbox events, and a switch from
+//! model of a broker, scheduled retries beside live traffic, long incidents, jobs, the relay's selection of outbox events, and a switch from
 //! another consumer.
 //!
 //! A seed determines every rate. Each run has a fault phase, a quiet phase in which all records must be processed, and
@@ -62,6 +62,9 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let result = checked("", || world.run())
         .and_then(|()| checked("queue: ", || queue.run()))
         .and_then(|()| checked("recovery: ", || recovery.run()))
+        .and_then(|()| {
+            checked("incident: ", || RecoveryWorld::incident(seed, trace).map_or(Ok(()), |mut it| it.run()))
+        })
         .and_then(|()| checked("jobs: ", || jobs.run()))
         .and_then(|()| checked("relay: ", || RelayWorld::new(seed, trace).run()))
         .and_then(|()| checked("switch: ", || SwitchWorld::new(seed, trace).run()));

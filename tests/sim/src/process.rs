@@ -235,7 +235,7 @@ impl Process {
                 }
                 Action::Released { tps } => released.extend(tps),
                 Action::Stop { .. } | Action::BatchMode { .. } => {}
-                Action::RetryParked { .. } | Action::ParkLimitReached { .. } => {
+                Action::RetryParked { .. } | Action::Slowed { .. } => {
                     unreachable!("these handlers have no circuit breaker or park limit")
                 }
                 Action::Finished => self.finished = true,

@@ -86,6 +86,27 @@ async fn a_replay_without_a_worker_stays_requested() {
 }
 
 #[tokio::test]
+async fn a_held_key_fails_doctor_and_a_rate_is_refused_during_a_pause() {
+    let database = migrated().await;
+    let message = handstamp::Message::builder().payload("{}").build();
+    handstamp::apply::<credit>(database.pool(), &message).await.expect("it is parked");
+    let cli = CliRunner::on(&database.url());
+    assert!(!cli.run(["doctor"]).await.stdout.contains("holds its key"));
+    let hold = sqlx::query("UPDATE handstamp.dead_letters SET reason = 'version', order_key = 'a'");
+    hold.execute(database.pool()).await.expect("an update");
+    crate::incidents::doctor_fails_with(
+        &cli,
+        &["danger   consumer `cli-replays` has 1 dead letter", "1 holds its key"],
+    )
+    .await;
+
+    cli.run(["consumers", "pause", "cli-replays"]).await.done();
+    let refused = cli.run(["dlq", "replay", "1", "--rate", "1", "--no-wait"]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("is paused; resume it first"), "{refused:?}");
+    assert!(!cli.run(["dlq", "list"]).await.done().contains("to be replayed"));
+}
+
+#[tokio::test]
 async fn dropping_dead_letters_requires_confirmation() {
     let database = migrated().await;
     for payload in ["a", "b"] {

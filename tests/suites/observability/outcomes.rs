@@ -32,6 +32,7 @@ macro_rules! handler {
         async fn $name(event: EventId, connection: &mut PgConnection) -> Result<(), BoxError> {
             let statement = match &*event.0 {
                 "reject" => return Err(reject("asked to reject").into()),
+                "fail" => return Err("asked to fail".into()),
                 "commit" => sqlx::query("COMMIT"),
                 event => sqlx::query("INSERT INTO effects (event) VALUES ($1)").bind(event),
             };
@@ -249,10 +250,10 @@ async fn a_consumer_whose_messages_are_all_blocked_is_not_ready() {
     let queue = MemoryQueue::new("blocks");
     let (health, running) =
         start(Worker::builder(fixture.pool.clone()).consume_from::<by_key>(queue.source())).await;
-    queue.publish(&event("reject"));
+    queue.publish(&event("fail"));
     until_problems(&health, |problems| {
         let id = uuid::Uuid::now_v7().to_string();
-        queue.publish(&Message::builder().header("event_id", id).key("reject").payload("{}").build());
+        queue.publish(&Message::builder().header("event_id", id).key("fail").payload("{}").build());
         matches!(problems, [Problem::Backlog { reason, .. }] if reason.contains("behind failed ones"))
     })
     .await;
@@ -265,7 +266,7 @@ async fn a_consumer_whose_messages_are_all_blocked_is_not_ready() {
 async fn a_stored_consumer_whose_only_key_is_blocked_is_not_ready() {
     let fixture = MetricsFixture::new().await;
     let queue = MemoryQueue::new("subject");
-    for id in std::iter::once("reject".to_owned()).chain((0..200).map(|number| number.to_string())) {
+    for id in std::iter::once("fail".to_owned()).chain((0..200).map(|number| number.to_string())) {
         queue.publish(&Message::builder().header("event_id", id).key("subject").payload("{}").build());
     }
     let worker = Worker::builder(fixture.pool.clone()).consume_from::<one_subject>(queue.source());
@@ -274,7 +275,7 @@ async fn a_stored_consumer_whose_only_key_is_blocked_is_not_ready() {
         matches!(problems, [Problem::Backlog { reason, .. }] if reason.contains("behind failed ones"))
     })
     .await;
-    fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'rejected'").await;
+    fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'failed'").await;
     until_problems(&health, <[_]>::is_empty).await;
     running.stop().await.unwrap();
 }
@@ -302,7 +303,7 @@ async fn blocked_jobs_only_warn(first: &[&str]) -> anyhow::Result<()> {
         until_total("handstamp_unhealthy", &["outcomes-campaign", "backlog"], 1.0).await;
     }
     ensure!(health.is_ready(), "{health:?}");
-    fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'rejected'").await;
+    fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'failed'").await;
     until_warned(false).await;
     running.stop().await.expect("a clean stop");
     Ok(())
@@ -310,8 +311,8 @@ async fn blocked_jobs_only_warn(first: &[&str]) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn blocked_jobs_are_a_warning_whenever_they_arrived() {
-    blocked_jobs_only_warn(&["reject"]).await.unwrap();
-    blocked_jobs_only_warn(&["good", "reject"]).await.unwrap();
+    blocked_jobs_only_warn(&["fail"]).await.unwrap();
+    blocked_jobs_only_warn(&["good", "fail"]).await.unwrap();
 }
 
 #[tokio::test]

@@ -209,12 +209,12 @@ impl Cell {
         self.fixture.assert_applied_once().await;
         let mut ordered = self.fixture.events.clone();
         ordered.retain(|event| rejected.is_none_or(|late| late.number != event.number));
-        if order == Order::Partition && path == Path::Replayed {
+        if order != Order::None && path == Path::Replayed {
             // Live events do not wait for an operator's replay.
             let (replayed, live) = ordered.split_at(self.first.len() - usize::from(rejected.is_some()));
             self.fixture.assert_order_of(replayed).await;
             self.fixture.assert_order_of(live).await;
-        } else if order == Order::Partition && rejected.is_some() {
+        } else if order != Order::None && rejected.is_some() {
             self.fixture.assert_order_of(&ordered).await;
         } else {
             self.fixture.assert_applied_in_order().await;

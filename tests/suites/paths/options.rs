@@ -56,7 +56,7 @@ table! {
     on_failure_stop: "on_failure", variant!(h(on_failure = stop)), None, stops;
     on_failure_block: "on_failure", variant!(h(on_failure = block)), None, blocks;
     on_dead: "on_dead", variant!(scheduled h(key = header("event_id"), on_dead = give_up)), None, records_its_failure_handler;
-    park_limit: "park_limit", variant!(h(park_limit = 2)), None, pauses;
+    park_limit: "park_limit", variant!(h(park_limit = 2)), None, slows;
     on_stuck: "on_stuck", variant!(h(on_stuck = park)), None, parks_a_stuck_message;
     batch: "batch", variant!(h(batch = 2)), None, limits_a_transaction;
     isolation: "isolation", variant!(h(isolation = serializable)), Some(endpoint!(h(isolation = serializable))), is_serializable;
@@ -185,9 +185,10 @@ async fn has_a_window(service: &mut Service) {
 }
 
 async fn blocks_only_its_key(service: &mut Service) {
-    send(service, Some("a"), Reject).await;
+    send(service, Some("a"), crate::script::Behaviour::Defer).await;
     let next = send(service, Some("a"), Succeed).await;
-    service.settle().await;
+    let other = send(service, Some("b"), Succeed).await;
+    service.until_applied(&other).await;
     assert_eq!(service.effects(&next).await, 0);
 }
 
@@ -279,11 +280,11 @@ async fn stops(service: &mut Service) {
     service.worker.take().expect("a worker").ended().await.expect_err("the worker stops");
 }
 
-async fn pauses(service: &mut Service) {
+async fn slows(service: &mut Service) {
     send(service, None, Reject).await;
     send(service, None, Reject).await;
-    let paused = "SELECT count(paused) FROM handstamp.consumers";
-    eventually(SOON, async || reached(service.fixture.count(paused).await, 1)).await;
+    let slowed = "SELECT count(slowed_build) FROM handstamp.consumers";
+    eventually(SOON, async || reached(service.fixture.count(slowed).await, 1)).await;
 }
 
 async fn blocks(service: &mut Service) {

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use crate::fixture::{Fixture, SOON, WATCH};
 use crate::handlers::{BY_KEY, Consume, LEASED_ONCE, ONCE, ONCE_BY_KEY, STORED};
 use crate::own_process::tests;
-use crate::script::Behaviour::{self, Fail, FailSlowly, Reject, Succeed};
+use crate::script::Behaviour::{self, Fail, FailSlowly, Succeed};
 
 const ACCOUNTS: [&str; 3] = ["a", "b", "c"];
 
@@ -95,13 +95,13 @@ async fn keeps_failing(handler: Consume, fault: Behaviour) {
 async fn drop_first(handler: Consume) {
     let mut fixture = Fixture::kafka().await;
     let worker = fixture.start(handler).await;
-    fixture.send_keyed(&["a"], Reject).await;
-    fixture.until_waiting("reason = 'rejected'", 1).await;
+    fixture.send_keyed(&["a"], Fail).await;
+    fixture.until_waiting("reason = 'failed'", 1).await;
     let corrected = fixture.send_keyed(&["a"], Succeed).await;
     fixture.until_waiting("true", 2).await;
 
-    let rejected = Selection { reason: Some("rejected".into()), ..Selection::default() };
-    replays::drop_letters(fixture.pool(), &rejected).await.expect("a drop");
+    let failed = Selection { reason: Some("failed".into()), ..Selection::default() };
+    replays::drop_letters(fixture.pool(), &failed).await.expect("a drop");
     fixture.events.remove(0);
     fixture.until_applied(&corrected).await;
     fixture.send_keyed(&["a"; 5], Succeed).await;

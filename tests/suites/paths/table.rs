@@ -77,7 +77,7 @@ async fn reject(row: Row) {
     assert_eq!(cell.failed_requests().await, usize::from(is_request));
     cell.fixture.until_waiting(NEEDS_OPERATOR, (!is_request).into()).await;
     cell.send(&KEYS).await;
-    assert_contained(&cell, row.order == Order::Key).await;
+    assert_contained(&cell, false).await;
 
     cell.fixture.script.set_all(Behaviour::Succeed);
     if is_request {
@@ -126,8 +126,8 @@ async fn slow_failure(row: Row) {
 async fn recover_from_one_failure(mut cell: Cell, row: Row) {
     let (bad, is_replay) = (cell.first[0].clone(), row.path == Path::Replayed);
     let parked = if is_replay { NEEDS_OPERATOR } else { WILL_BE_RETRIED };
-    // The replayed messages were rejected, so by default they hold nothing once their replay has ended.
-    let holds = row.order == Order::Key || (row.order == Order::Partition && !is_replay);
+    // The replayed messages were rejected, so they hold nothing once their replay has ended.
+    let holds = row.order != Order::None && !is_replay;
     assert_contained(&cell, holds).await;
     let is_kept = !matches!(row.path, Path::Request | Path::Apply);
     cell.fixture.until_waiting(parked, is_kept.into()).await;
@@ -216,8 +216,7 @@ async fn replay_unrecorded_calls(mut cell: Cell, row: Row) {
 async fn send_until_unready(cell: &mut Cell, row: Row) {
     cell.send_first().await;
     if row.path == Path::Replayed {
-        let tried = if row.order == Order::Key { KEYS.len() } else { cell.first.len() };
-        cell.fixture.until_waiting(NEEDS_OPERATOR, tried).await;
+        cell.fixture.until_waiting(NEEDS_OPERATOR, cell.first.len()).await;
     }
     let mut keys = KEYS.chunks(1).cycle();
     let mut sent_at = Instant::now();

@@ -14,7 +14,7 @@ use crate::fixture::{QueueFixture, SOON, handler, until};
 handler!(plain, key = header("event_id"));
 handler!(by_id, key = message_id);
 handler!(by_position, key = position);
-handler!(stored, key = header("event_id"), mode = stored, workers = 4);
+handler!(stored, key = header("event_id"), mode = stored, workers = 4, attempts = 1, retry_for = off);
 handler!(upserts, key = header("event_id"), mode = upsert("the row is replaced whole"));
 handler!(stops, key = header("event_id"), on_failure = stop);
 handler!(patient, key = header("event_id"), timeout = "50 minutes");
@@ -69,7 +69,7 @@ async fn equal_messages_without_a_key_get_a_dead_letter_each() {
 #[tokio::test]
 async fn stored_messages_are_found_behind_many_blocked_ones() {
     let fixture = QueueFixture::new().await;
-    fixture.publish("bad", "blocked");
+    fixture.publish("down", "blocked");
     (0..1_200).for_each(|number| fixture.publish(&format!("{number:04}"), "blocked"));
     let worker = Running::start(fixture.worker().consume_from::<stored>(fixture.queue.source()));
     until(async || fixture.queue.is_empty()).await;
@@ -78,14 +78,14 @@ async fn stored_messages_are_found_behind_many_blocked_ones() {
     until(async || fixture.dead_letters().await.len() == 1).await;
     fixture.fix_and_replay().await;
     let effects = fixture.effects(1_202).await;
-    assert!(effects[1] == "bad" && effects[2..].is_sorted() && effects.len() == 1_202);
+    assert!(effects[1] == "down" && effects[2..].is_sorted() && effects.len() == 1_202);
     worker.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn removing_mode_stored_keeps_the_order() {
     let fixture = QueueFixture::new().await;
-    fixture.publish("bad", "key");
+    fixture.publish("down", "key");
     fixture.publish("second", "key");
     let worker = Running::start(fixture.worker().consume_from::<stored>(fixture.queue.source()));
     until(async || fixture.queue.is_empty() && fixture.dead_letters().await.len() == 1).await;
@@ -95,7 +95,7 @@ async fn removing_mode_stored_keeps_the_order() {
     let (health, worker) = (builder.health(), Running::start(builder));
     until(async || matches!(health.report().problems[..], [Problem::Source { .. }])).await;
     fixture.fix_and_replay().await;
-    assert_eq!(fixture.effects(3).await, ["bad", "second", "third"]);
+    assert_eq!(fixture.effects(3).await, ["down", "second", "third"]);
     worker.stop().await.unwrap();
 }
 

@@ -211,12 +211,10 @@ async fn a_batch_above_48_has_one_subtransaction() {
 }
 
 #[tokio::test]
-async fn a_rejection_parks_only_the_rest_of_its_key() {
+async fn a_rejection_parks_only_its_own_message() {
     let (fixture, worker, culprit) = start(Fault::Rejection).await;
-    finish(&fixture, worker, &rest_of_key(culprit)).await;
-    for letter in fixture.dead_letters().await {
-        assert_eq!(letter.reason, if letter.offset == Some(culprit) { "rejected" } else { "blocked" });
-    }
+    finish(&fixture, worker, &[culprit]).await;
+    assert_eq!(fixture.dead_letters().await[0].reason, "rejected");
 }
 
 #[tokio::test]

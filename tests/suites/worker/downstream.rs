@@ -68,8 +68,10 @@ async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access
 }
 
 #[tokio::test]
-async fn one_partition_replays_what_it_parked_before_the_breaker_opened() {
-    assert_eq!(recovers::<dependent>().await, 2);
+async fn one_partition_replays_the_message_a_second_that_an_outage_parked() {
+    let started = Instant::now();
+    let parked = recovers::<dependent>().await as u64;
+    assert!((5..=5 + started.elapsed().as_secs()).contains(&parked), "{parked}");
 }
 
 #[tokio::test]

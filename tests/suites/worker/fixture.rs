@@ -101,12 +101,12 @@ impl WorkerFixture {
         retained.fetch_one(&mut self.connect().await).await.expect("the server answers")
     }
 
-    pub async fn until_paused(&self, consumer: &str) {
+    pub async fn until_slowed(&self, consumer: &str) {
         handstamp_tests::eventually(SOON, async || {
-            let paused =
-                sqlx::query_scalar("SELECT paused FROM handstamp.consumers WHERE name = $1").bind(consumer);
-            let reason: Option<String> = paused.fetch_one(self.database.pool()).await?;
-            anyhow::ensure!(reason.is_some(), "it is not paused");
+            let slowed = sqlx::query_scalar("SELECT slowed_build FROM handstamp.consumers WHERE name = $1")
+                .bind(consumer);
+            let build: Option<i64> = slowed.fetch_one(self.database.pool()).await?;
+            anyhow::ensure!(build.is_some(), "it is not slowed");
             Ok(())
         })
         .await;

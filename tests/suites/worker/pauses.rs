@@ -65,6 +65,27 @@ async fn until_paused(fixture: &WorkerFixture, health: &Health) {
     .await;
 }
 
+async fn until_slowed(fixture: &WorkerFixture, health: &Health) {
+    eventually(SOON, async || {
+        let problems = health.report().problems;
+        ensure!(matches!(problems[..], [Problem::CircuitOpen { consumer: "orders" }]), "{problems:?}");
+        ensure!(pauses::slowed(fixture.database.pool()).await?.len() == 1);
+        Ok(())
+    })
+    .await;
+}
+
+/// Waits for the 500 dead letters that slow a consumer.
+async fn until_limit(fixture: &WorkerFixture, health: &Health) {
+    let parked = "SELECT count(*) FROM handstamp.dead_letters WHERE reason = 'decode'";
+    eventually(SOON, async || {
+        let parked: i64 = sqlx::query_scalar(parked).fetch_one(fixture.database.pool()).await?;
+        reached(parked.min(500), 500)
+    })
+    .await;
+    until_slowed(fixture, health).await;
+}
+
 async fn count(fixture: &WorkerFixture, event: &str) -> usize {
     let count = sqlx::query_scalar("SELECT count(*) FROM effects WHERE event = $1").bind(event);
     let count: i64 = count.fetch_one(&mut fixture.connect().await).await.expect("the server answers");
@@ -87,22 +108,22 @@ async fn resume(fixture: &WorkerFixture, health: &Health) {
 }
 
 #[tokio::test]
-async fn the_default_park_limit_pauses_one_consumer_across_a_restart() {
+async fn the_default_park_limit_slows_one_consumer_across_a_restart() {
     let fixture = WorkerFixture::new(1).await;
-    fixture.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
+    fixture.topic.produce_all((0..500).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
     let worker = || {
         start(fixture.worker().consume::<orders>(fixture.topic.name()).consume::<audit>(fixture.topic.name()))
     };
     let (health, first) = worker();
-    until_paused(&fixture, &health).await;
-    fixture.topic.produce(record("good", KNOWN)).await;
-    until_counted(&fixture, "audited", 101).await;
-    first.stop().await.expect("a pause is no error");
+    until_limit(&fixture, &health).await;
+    fixture.topic.produce_all([record("one more", NEW_VARIANT), record("good", KNOWN)]).await;
+    until_counted(&fixture, "audited", 502).await;
+    first.stop().await.expect("a slowdown is no error");
 
     let (health, mut second) = worker();
-    fixture.topic.produce(record("later", KNOWN)).await;
-    until_counted(&fixture, "audited", 102).await;
-    until_paused(&fixture, &health).await;
+    until_slowed(&fixture, &health).await;
+    // Long enough for a stall, if the wait were taken for one.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     resume(&fixture, &health).await;
     assert!(!second.heard().iter().any(|notice| matches!(notice, handstamp::Notice::ClientRebuilt { .. })));
 }
@@ -110,27 +131,28 @@ async fn the_default_park_limit_pauses_one_consumer_across_a_restart() {
 #[tokio::test]
 async fn a_paused_queue_keeps_its_messages_in_the_broker() {
     let (fixture, queue) = (WorkerFixture::new(1).await, MemoryQueue::new("orders"));
-    let publish = |id: &str, payload| {
-        queue.publish(&Message::builder().header("event_id", id).payload(payload).build());
-    };
-    (0..100).for_each(|number| publish(&format!("new-{number}"), NEW_VARIANT));
+    handstamp::testing::register::<orders>(fixture.database.pool()).await.expect("it registers");
+    pauses::set(fixture.database.pool(), "orders", Some("planned")).await.expect("the consumer exists");
+    queue.publish(&Message::builder().header("event_id", "good").payload(KNOWN).build());
     let (health, _worker) = start(fixture.worker().consume_from::<orders>(queue.source()));
     until_paused(&fixture, &health).await;
-    publish("good", KNOWN);
-    let (other, _other) = start(fixture.worker().consume_from::<orders>(queue.source()));
-    until_paused(&fixture, &other).await;
-    assert_eq!((queue.len(), other.report().queues[0].held), (1, 0));
+    assert_eq!((queue.len(), health.report().queues[0].held), (1, 0));
     resume(&fixture, &health).await;
 }
 
 #[tokio::test]
-async fn stored_messages_pause_too() {
+async fn a_slowed_consumer_of_stored_messages_recovers_with_its_next_success() {
     let fixture = WorkerFixture::new(1).await;
-    fixture.topic.produce_all((0..100).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
+    fixture.topic.produce_all((0..500).map(|number| record(&format!("new-{number}"), NEW_VARIANT))).await;
     let (health, _worker) = start(fixture.worker().consume::<stored>(fixture.topic.name()));
-    until_paused(&fixture, &health).await;
+    until_limit(&fixture, &health).await;
     fixture.topic.produce(record("good", KNOWN)).await;
-    resume(&fixture, &health).await;
+    until_counted(&fixture, "good", 1).await;
+    eventually(SOON, async || {
+        ensure!(health.is_ready() && pauses::slowed(fixture.database.pool()).await?.is_empty(), "{health:?}");
+        Ok(())
+    })
+    .await;
 }
 
 #[idempotent(consumer = "children", key = header("event_id"), attempts = 1, breaker = off, retry_for = "1 hour")]

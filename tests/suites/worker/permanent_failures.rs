@@ -78,11 +78,11 @@ async fn broken(EventId(_): EventId, _: &mut PgConnection) -> Result<(), BoxErro
 }
 
 #[tokio::test]
-async fn the_park_limit_pauses_the_consumer_and_spares_the_topic() {
+async fn the_park_limit_slows_the_consumer_and_spares_the_topic() {
     let fixture = WorkerFixture::new(2).await;
     fixture.topic.produce_all(events(200)).await;
     let worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
-    fixture.until_paused("broken").await;
+    fixture.until_slowed("broken").await;
     worker.stop().await.expect("a clean stop");
     // What ran beside the one that was too much is parked as well.
     let letters = fixture.dead_letters().await.len();

@@ -24,11 +24,12 @@ pub async fn report(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Res
     if event.starts_with("slow") {
         pass(inbox, GATE).await?;
     }
-    if event.starts_with("late") {
+    if event.starts_with("late") || event.starts_with("broken") {
         let open: bool =
             sqlx::query_scalar("SELECT to_regclass('accounts') IS NOT NULL").fetch_one(&mut **inbox).await?;
         if !open {
-            return Err(reject("there is no account").into());
+            let error = "there is no account";
+            return Err(if event.starts_with("late") { reject(error).into() } else { error.into() });
         }
     }
     let attempt = inbox.attempt();
@@ -108,19 +109,19 @@ async fn concurrent_workers_keep_the_order_of_a_key() {
 #[tokio::test]
 async fn a_failed_stored_message_is_parked_and_blocks_its_key() {
     let fixture = WorkerFixture::new(1).await;
-    fixture.topic.produce_all([of("a", "late-1"), of("a", "evt-2"), of("b", "evt-3")]).await;
+    fixture.topic.produce_all([of("a", "broken-1"), of("a", "evt-2"), of("b", "evt-3")]).await;
     let mut worker = start(&fixture);
     let given_up = |notice: &Notice| matches!(notice, Notice::Replayed { error: Some(_), .. });
     worker.next(SOON, given_up).await;
     assert_eq!(effects(&fixture, 1).await, ["evt-3"]);
     let letters = fixture.dead_letters().await;
     assert_eq!(letters.len(), 1, "{letters:?}");
-    assert_eq!((&*letters[0].reason, &*letters[0].error), ("rejected", "there is no account"));
+    assert_eq!((&*letters[0].reason, &*letters[0].error), ("failed", "there is no account"));
 
     sqlx::query("CREATE TABLE accounts ()").execute(fixture.database.pool()).await.expect("it can be made");
     let first = Selection { letters: vec![letters[0].id], ..Selection::default() };
     replays::request(fixture.database.pool(), &first).await.expect("it is asked for");
-    assert_eq!(effects(&fixture, 3).await, ["evt-3", "late-1", "evt-2"]);
+    assert_eq!(effects(&fixture, 3).await, ["evt-3", "broken-1", "evt-2"]);
     worker.stop().await.expect("a clean stop");
 }
 
@@ -240,11 +241,11 @@ async fn broken(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), BoxE
 }
 
 #[tokio::test]
-async fn the_park_limit_pauses_the_consumer_and_spares_stored_messages() {
+async fn the_park_limit_slows_the_consumer_and_spares_stored_messages() {
     let fixture = WorkerFixture::new(1).await;
     fixture.topic.produce_all(events(100)).await;
     let worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
-    fixture.until_paused("broken-reports").await;
+    fixture.until_slowed("broken-reports").await;
     worker.stop().await.expect("a clean stop");
     let letters = fixture.dead_letters().await.len();
     assert!((20..30).contains(&letters), "{letters}");

@@ -196,15 +196,20 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
     let held = counts
         .worst_blocker
         .map(|_| format!(". `handstamp dlq held {consumer}` lists the held message keys"));
+    let holder = counts
+        .holder
+        .map(|id| format!("; dead letter {id} holds its key until a deploy or an operator releases it"));
+    let finding = if holder.is_some() { Finding::danger } else { Finding::warning };
     (!reasons.is_empty()).then(|| {
-        Finding::warning(
+        finding(
             "dead_letters",
             format!("consumer `{consumer}` has {}", count(total, "dead letter")),
             format!(
-                "these are not applied ({}); {} will be retried automatically{}",
+                "these are not applied ({}); {} will be retried automatically{}{}",
                 reasons.join(", "),
                 counts.retrying,
-                blocked.unwrap_or_default()
+                blocked.unwrap_or_default(),
+                holder.unwrap_or_default()
             ),
             format!(
                 "Read the errors with `handstamp dlq list {consumer}`, {remedy}{}",

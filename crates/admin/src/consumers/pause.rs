@@ -24,7 +24,7 @@ pub(crate) struct Pause {
     format: OutputFormat,
 }
 
-/// Resume a consumer that an operator or its park limit has paused
+/// Resume a consumer that is paused, or that its park limit has slowed
 #[derive(Debug, Args)]
 pub(crate) struct Resume {
     /// Consumer name

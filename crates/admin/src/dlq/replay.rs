@@ -14,6 +14,7 @@ use crate::error::CliError;
 use crate::{database, output};
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::pauses;
 use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::dead_letters::replay_plan::{ReplayLimits, ReplayPlan};
 use handstamp_inbox::dead_letters::replays::{self, ReplayProgress};
@@ -39,7 +40,7 @@ pub(crate) struct Replay {
     /// Replay only the oldest N dead letters
     #[arg(long, value_name = "N")]
     limit: Option<NonZeroUsize>,
-    /// Spread the replays over time at this rate, such as 50 or 0.5
+    /// Spread the replays over time at this rate, such as 50 or 0.5. The consumer must not be paused
     #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
     rate: Option<f64>,
     /// Run jobs whose failure jobs, such as refunds, have applied or were cancelled. They get no second one
@@ -77,6 +78,9 @@ impl database::Command for Replay {
         {
             result.map_err(|error| CliError::failed(format!("cannot listen for Ctrl-C: {error}")))?;
             return Err(CliError::failed("interrupted; nothing was scheduled"));
+        }
+        if rate.is_some() && !dry_run {
+            refuse_paused(pool, &selection, limits).await?;
         }
         let plan = if dry_run {
             replays::plan(pool, &selection, limits).await?
@@ -136,6 +140,23 @@ impl database::Command for Replay {
             )));
         }
         fail_if_skipped(&plan)
+    }
+}
+
+/// A rate only spreads the due times, so whatever has become due during a pause would then run at once.
+async fn refuse_paused<DB: Store>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    limits: ReplayLimits,
+) -> Result<(), CliError> {
+    let letters = replays::plan(pool, selection, limits).await?.letters;
+    let paused = pauses::list(pool).await?;
+    match replays::consumers_of(pool, &letters).await?.into_iter().find(|(id, _)| paused.contains_key(id)) {
+        None => Ok(()),
+        Some((_, name)) => Err(CliError::failed(format!(
+            "nothing was scheduled, because `{}` is paused; resume it first, or the replays that become due meanwhile would exceed --rate",
+            Escaped(name)
+        ))),
     }
 }
 
@@ -264,7 +285,9 @@ fn describe_exceptions(plan: &ReplayPlan) -> impl Iterator<Item = String> {
             output::ids(&plan.overtaken)
         )
     });
-    undecided.into_iter().chain(waiting).chain(over_limit).chain(followed).chain(overtaken)
+    let more =
+        plan.has_more.then(|| "\nany further messages that were blocked behind these follow them".to_owned());
+    more.into_iter().chain(undecided).chain(waiting).chain(over_limit).chain(followed).chain(overtaken)
 }
 
 fn document(

@@ -89,6 +89,13 @@ impl Message {
         self.key.clone().map(|range| &self.buffer[range])
     }
 
+    /// Returns the key that orders it. Producers send an empty key for none, and librdkafka scatters such records.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ordering_key(&self) -> Option<&[u8]> {
+        self.key().filter(|key| !key.is_empty())
+    }
+
     /// Returns the payload (Kafka's record value), or `None` for a tombstone. An empty payload is not a tombstone.
     #[must_use]
     pub fn payload(&self) -> Option<&[u8]> {

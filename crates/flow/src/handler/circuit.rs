@@ -14,6 +14,10 @@ const MAX_PROBE_DELAY: Millis = Millis(5_000);
 /// How long an open breaker holds every message before it lets one be parked. Doubles each time.
 const FIRST_HOLD: Millis = Millis(30_000);
 const MAX_HOLD: Millis = Millis(120_000);
+/// How many messages an open breaker lets be parked after one attempt, until one succeeds.
+const EARLY_PARKS: u32 = 100;
+/// The time between those.
+const EARLY_GAP: Millis = Millis(1_000);
 /// How long a message that was left in the database, or a success, describes an open breaker.
 const BLOCKING: Millis = Millis(30_000);
 
@@ -23,8 +27,9 @@ const BLOCKING: Millis = Millis(30_000);
 /// subtracts one. The messages of one key add one in all, so it takes five keys to open the breaker. While the breaker
 /// is open, failed messages are buffered instead of parked, and retried one at a time.
 ///
-/// The buffered messages may all be bad, with good ones queued behind them. So from time to time one is released to be
-/// parked, which lets its successor run. Its [`RetrySchedule`](crate::RetrySchedule) then takes over.
+/// The failed messages may all be bad, with good ones queued behind them. So the first hundred that can keep their order in
+/// the database are parked, one a second. Of the rest, one is released from time to time. The
+/// [`RetrySchedule`](crate::RetrySchedule) of a parked message then takes over.
 #[derive(Debug)]
 pub struct CircuitBreaker<M> {
     score: usize,
@@ -39,6 +44,8 @@ struct Open<M> {
     release_at: Millis,
     hold: Millis,
     released: Option<M>,
+    early_parks: u32,
+    next_early_park: Millis,
     blocking_until: Millis,
     succeeding_until: Millis,
 }
@@ -100,6 +107,8 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
                 release_at: now + FIRST_HOLD,
                 hold: FIRST_HOLD,
                 released: None,
+                early_parks: 0,
+                next_early_park: now,
                 blocking_until: now,
                 succeeding_until: now,
             });
@@ -114,10 +123,23 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
         false
     }
 
+    /// Returns when the next buffered message that can keep its order in the database is parked, unless enough have been.
+    pub(crate) fn early_park_at(&self) -> Option<Millis> {
+        self.open.as_ref().filter(|open| open.early_parks < EARLY_PARKS).map(|open| open.next_early_park)
+    }
+
+    pub(crate) fn parked_early(&mut self, now: Millis) {
+        if let Some(open) = &mut self.open {
+            (open.early_parks, open.next_early_park) = (open.early_parks + 1, now + EARLY_GAP);
+            (open.release_at, open.hold, open.blocking_until) =
+                (now + FIRST_HOLD, FIRST_HOLD, now + BLOCKING);
+        }
+    }
+
     /// Records that messages were applied, on a retry or at once. Returns whether that closes the breaker.
     pub fn succeeded(&mut self, now: Millis, messages: usize, on_retry: bool) -> bool {
         if let Some(open) = &mut self.open {
-            open.succeeding_until = now + BLOCKING;
+            (open.succeeding_until, open.early_parks) = (now + BLOCKING, 0);
         }
         self.score = if on_retry { 0 } else { self.score.saturating_sub(messages) };
         // A key whose point is taken back may earn it again.

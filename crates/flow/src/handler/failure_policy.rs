@@ -1,6 +1,18 @@
 //! A handler's failure options, and what follows from them.
 
-use crate::{Millis, OnFailure, RetryPolicy, RetrySchedule};
+use crate::{Millis, RetryPolicy, RetrySchedule};
+
+/// What to do with a message that has run out of attempts or can never be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum OnFailure {
+    /// Park it as a dead letter and continue. [`HoldRule`](crate::HoldRule) says which later messages wait for it.
+    Park,
+    /// Retry it indefinitely. Messages ordered after it wait.
+    Block,
+    /// Stop the worker.
+    Stop,
+}
 
 /// A handler's failure options. Stating an option's default changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,8 +26,10 @@ pub struct FailurePolicy {
     pub retry_for: Option<Millis>,
     /// Whether failed messages wait out an outage instead of being parked.
     pub breaker: bool,
-    /// The consumer is paused after parking this many messages out of at most twice as many.
+    /// The consumer slows down after this many dead letters that get no retry, with no success between them.
     pub park_limit: Option<u32>,
+    /// The consumer is paused once more calls than this were not recorded. The option `park_limit` sets this too.
+    pub unrecorded_limit: Option<u32>,
 }
 
 impl FailurePolicy {
@@ -25,7 +39,8 @@ impl FailurePolicy {
         parks_stuck: false,
         retry_for: Some(Millis(24 * 3_600_000)),
         breaker: true,
-        park_limit: Some(100),
+        park_limit: Some(500),
+        unrecorded_limit: Some(100),
     };
 
     #[must_use]

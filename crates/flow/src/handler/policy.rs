@@ -2,13 +2,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::circuit::OPEN_AT;
 use super::contention::{ContentionPolicy, SERIAL_TIMEOUT, Sample};
 use super::linger::Linger;
 use super::retry::{RetryCause, RetryDecision, RetryState, delay};
 use super::sizer::BatchTimes;
+use super::slowdown::Slowdown;
 use super::throttle::Throttle;
 use super::verdict::{CommittedBatch, FailureOptions, FinishedBatch, Verdict};
-use crate::{BatchId, BatchMode, BatchReport, CircuitBreaker, Coordination, Millis, Outcome, ParkLimiter};
+use crate::{BatchId, BatchMode, BatchReport, CircuitBreaker, Coordination, Millis, Order, Outcome};
+
+/// If more messages than this fail with no success between them, their key may be a constant, and the breaker ignores it.
+const KEYED_FAILURES: usize = 500;
 
 /// The state of one handler on one topic or queue. `M` identifies a message.
 #[derive(Debug)]
@@ -20,15 +25,19 @@ pub(crate) struct HandlerPolicy<M> {
     running: BTreeMap<BatchId, Millis>,
     is_paused: bool,
     breaker: CircuitBreaker<M>,
-    /// The failed messages that wait for the breaker.
-    on_hold: VecDeque<M>,
+    /// How many have failed since the last success, in a way that an outage could explain.
+    failed_messages: usize,
+    /// The failed messages that wait for the breaker, and whether each may be parked early.
+    on_hold: VecDeque<(M, bool)>,
     /// The rate limits of untried messages and of retries while the breaker is open. Neither uses up the other's.
     throttles: [Throttle; 2],
     /// When a batch that a throttle refused may start.
     throttled_until: Option<Millis>,
     /// Whether the last batch committed without a handler call, as for duplicates and blocked messages.
     is_skipping: bool,
-    park_limiter: ParkLimiter,
+    slowdown: Slowdown,
+    /// What the handler's other sources have yet to learn: whether it is slowed.
+    slowdown_news: Option<bool>,
     contention: ContentionPolicy,
     /// When the running batch is overdue in serial mode, if another waits for it.
     serial_deadline: Option<Millis>,
@@ -46,11 +55,13 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             running: BTreeMap::new(),
             is_paused: false,
             breaker: CircuitBreaker::default(),
+            failed_messages: 0,
             on_hold: VecDeque::new(),
             throttles: Default::default(),
             throttled_until: None,
             is_skipping: false,
-            park_limiter: ParkLimiter::default(),
+            slowdown: Slowdown::default(),
+            slowdown_news: None,
             contention: ContentionPolicy::default(),
             serial_deadline: None,
             leaves_state: false,
@@ -64,12 +75,26 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if self.is_paused {
             return false;
         }
-        if let Some(until) = self.throttle(retry).until(now).filter(|_| !retry.park) {
+        if let Some(until) = self.throttle(retry).until(now).max(self.gap_end(now)).filter(|_| !retry.park) {
             self.throttled_until = Some(self.throttled_until.map_or(until, |other| other.min(until)));
+            return false;
+        }
+        let is_trying = |next_try| self.running.values().any(|started| *started >= next_try);
+        if self.slowdown.next_try().is_some_and(is_trying) && !retry.park {
             return false;
         }
         self.limit_serial_batch();
         self.serial_batch().is_none()
+    }
+
+    /// Returns when a slowed handler may make its next try, unless it may now.
+    pub(crate) fn gap_end(&self, now: Millis) -> Option<Millis> {
+        self.slowdown.next_try().filter(|at| now < *at)
+    }
+
+    /// Returns whether messages wait for the handler's pause or backoff, and so are not stalled.
+    pub(crate) fn is_holding_back(&self) -> bool {
+        self.is_paused || self.throttled_until.is_some()
     }
 
     /// Returns the running batch, if the handler is in serial mode.
@@ -119,6 +144,10 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if is_committed {
             return self.committed(now, options, batch);
         }
+        if report.needs_lookup && options.park_limit.is_some_and(|limit| self.slowdown.unanswered(now, limit))
+        {
+            self.slowdown_news = Some(true);
+        }
         if batch.messages > 1
             && (is_failure || report.conflict || report.is_behind_stored || report.is_postponed)
         {
@@ -128,10 +157,19 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
         // A breaker that covers only this call has seen none of the message's earlier failures.
         let attempt = if may_be_outage { batch.attempt } else { 1 };
+        self.failed_messages += usize::from(attempt == 1 && (may_be_outage || report.needs_breaker));
+        let key = batch
+            .key
+            .map(|(key, _)| key)
+            .filter(|_| options.is_leased || self.failed_messages <= KEYED_FAILURES);
         let is_open = (may_be_outage || report.needs_breaker)
-            && self.breaker.failed(now, batch.first, batch.key, attempt, options.retry.attempts);
-        // Leases are spaced out instead, so that no message waits in a worker.
-        if is_open && !options.is_leased {
+            && self.breaker.failed(now, batch.first, key, attempt, options.retry.attempts);
+        // Leases are spaced out instead, so that no message waits in a worker. Without an order, a few keys that never open
+        // the breaker can have any number of failing messages.
+        let is_unordered = options.order != Order::Key && !batch.blocks_others;
+        let is_run =
+            is_unordered && (may_be_outage || report.needs_breaker) && self.failed_messages > 2 * OPEN_AT;
+        if (is_open || is_run) && !options.is_leased {
             self.throttle(*retry).charge(now, 1);
         }
         if is_open && !may_be_outage {
@@ -154,7 +192,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
                 self.defer(now, delay(RetryCause::OpenCircuit, retry.failures, self.seed, batch.id))
             }
             RetryDecision::Probe => {
-                self.on_hold.push_back(batch.first);
+                // Its dead letter would hold its key and be retried, so parking costs it only its other attempts.
+                let may_park = batch.blocks_others && key.is_some() && options.retries_parked;
+                self.on_hold.push_back((batch.first, may_park));
                 Verdict::Hold
             }
         }
@@ -166,22 +206,34 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     fn committed(&mut self, now: Millis, options: FailureOptions, batch: FinishedBatch<M>) -> Verdict {
-        let FinishedBatch { messages, attempt, report, .. } = batch;
+        let FinishedBatch { attempt, report, key, .. } = batch;
         if report.blocked > 0 {
             self.breaker.blocked(now);
         }
+        let letters = report.parked.saturating_sub(report.scheduled);
         if report.applied > 0 {
-            self.throttles = Default::default();
+            (self.throttles, self.failed_messages) = Default::default();
+            self.slowdown_news = std::mem::take(&mut self.slowdown).next_try().map(|_| false);
+        } else if report.stored > 0 && self.slowdown.next_try().is_none() {
+            // Another scheduler runs them, and counts their failures.
+            self.slowdown = Slowdown::default();
+        } else if let Some(limit) = options.park_limit.filter(|_| letters > 0)
+            && self.slowdown.parked(now, letters, key.map(|(key, count)| (key, count.min(letters))), limit)
+        {
+            self.slowdown_news = Some(true);
         }
-        let ends_outage = report.applied > 0 && self.breaker.succeeded(now, report.applied, attempt > 1);
-        // The few messages that an open breaker releases must not pause the consumer in a long outage.
-        let is_released = options.circuit_breaker && attempt > 1 && self.breaker.is_open();
-        let limit = options.park_limit.filter(|_| !is_released);
-        let tried = messages.saturating_sub(report.blocked);
-        let parked = report.towards_park_limit();
-        let reaches_park_limit = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));
-        self.is_paused |= reaches_park_limit;
-        Verdict::Done { ends_outage, reaches_park_limit }
+        Verdict::Done {
+            ends_outage: report.applied > 0 && self.breaker.succeeded(now, report.applied, attempt > 1),
+        }
+    }
+
+    /// Returns whether the handler is slowed, if the last batch has begun a gap or ended the slowdown.
+    pub(crate) fn take_slowdown_news(&mut self) -> Option<bool> {
+        self.slowdown_news.take()
+    }
+
+    pub(crate) fn set_slowed(&mut self, is_slowed: bool) {
+        self.slowdown.set(is_slowed);
     }
 
     /// Adapts the batch mode and the linger time to a batch's speed. `has_backlog` says that more messages were ready.
@@ -208,18 +260,30 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         Some(mode)
     }
 
-    /// Returns a message on hold that may be retried now: one per probe, or each once the breaker has closed.
-    pub(crate) fn release(&mut self, now: Millis) -> Option<M> {
-        self.on_hold.pop_front_if(|_| self.breaker.admit(now))
+    /// Returns a message on hold that may run now, and whether to park it: one at a time, or each once the breaker has closed.
+    pub(crate) fn release(&mut self, now: Millis) -> Option<(M, bool)> {
+        let parks = match self.early_park_at() {
+            Some(at) if now < at => return None,
+            Some(_) => {
+                self.breaker.parked_early(now);
+                true
+            }
+            None => false,
+        };
+        Some((self.on_hold.pop_front_if(|_| parks || self.breaker.admit(now))?.0, parks))
+    }
+
+    fn early_park_at(&self) -> Option<Millis> {
+        self.on_hold.front().filter(|(_, may_park)| *may_park).and(self.breaker.early_park_at())
     }
 
     /// Takes messages off hold without a retry.
     pub(crate) fn withdraw(&mut self, is_gone: impl Fn(&M) -> bool) {
-        self.on_hold.retain(|message| !is_gone(message));
+        self.on_hold.retain(|(message, _)| !is_gone(message));
     }
 
     pub(crate) fn next_wakeup(&self) -> Option<Millis> {
-        let probe = self.breaker.probe_at().filter(|_| !self.on_hold.is_empty());
+        let probe = self.early_park_at().or(self.breaker.probe_at()).filter(|_| !self.on_hold.is_empty());
         [probe, self.throttled_until, self.serial_deadline].into_iter().flatten().min()
     }
 
@@ -228,10 +292,6 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     pub(crate) fn set_paused(&mut self, is_paused: bool) {
-        // The operator who resumes it has seen the dead letters so far.
-        if self.is_paused && !is_paused {
-            self.park_limiter = ParkLimiter::default();
-        }
         self.is_paused = is_paused;
     }
 
@@ -239,9 +299,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         self.breaker.is_open()
     }
 
-    /// See [`CircuitBreaker::is_holding`].
+    /// Returns whether the breaker or a slowdown keeps messages waiting. See [`CircuitBreaker::is_holding`].
     pub(crate) fn is_circuit_holding(&self, now: Millis, is_retrying: bool) -> bool {
-        self.breaker.is_holding(now, is_retrying)
+        self.breaker.is_holding(now, is_retrying) || self.slowdown.is_holding(now)
     }
 
     pub(crate) fn mode(&self) -> BatchMode {
@@ -252,6 +312,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     pub(crate) fn allows_several(&self) -> bool {
         matches!(self.mode(), BatchMode::Parallel | BatchMode::Turns)
             && (!self.breaker.is_open() || self.is_skipping)
+            && self.slowdown.next_try().is_none()
     }
 
     pub(crate) fn coordination(&self) -> Coordination {

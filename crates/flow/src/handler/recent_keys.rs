@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::OrderKey;
 
-/// The default park limit. If more keys than this fail in turn, the fault is not one tenant's.
+/// If more keys than this fail in turn, the fault is not one tenant's.
 const CAPACITY: usize = 100;
 
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(crate) struct RecentKeys(VecDeque<OrderKey>);
 impl RecentKeys {
     /// Returns whether the key is new.
     pub(crate) fn insert(&mut self, key: OrderKey) -> bool {
-        let is_new = !self.contains(key);
+        let is_new = !self.0.contains(&key);
         if is_new {
             self.0.truncate(CAPACITY - 1);
             self.0.push_front(key);
@@ -24,13 +24,5 @@ impl RecentKeys {
     /// Forgets all but the latest keys.
     pub(crate) fn truncate(&mut self, count: usize) {
         self.0.truncate(count);
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    pub(crate) fn contains(&self, key: OrderKey) -> bool {
-        self.0.contains(&key)
     }
 }

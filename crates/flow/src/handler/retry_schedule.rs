@@ -8,7 +8,8 @@ use crate::Millis;
 const FREQUENT: Millis = Millis(300_000);
 const FIRST_DELAY: Millis = Millis(2_000);
 const FREQUENT_DELAY: Millis = Millis(15_000);
-const MAX_DELAY: Millis = Millis(6 * 3_600_000);
+/// Only a try shows that an outage has ended, and work must resume within an hour of that.
+pub(super) const MAX_DELAY: Millis = Millis(45 * 60_000);
 
 /// A handler's schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +63,6 @@ mod tests {
         for window in [1, 60, 86_400] {
             assert_eq!(retries(window).last(), Some(&window));
         }
-        assert!(retries(86_400).len() < 60);
+        assert!(retries(86_400).len() < 75);
     }
 }

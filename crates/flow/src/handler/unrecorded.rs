@@ -5,13 +5,11 @@
 
 use std::collections::VecDeque;
 
+use super::slowdown::tolerated_doubt;
 use crate::OnUnknown;
 
 /// An unrecorded call counts until this many times the limit have been recorded, so rare ones never add up.
 const WINDOW: u64 = 10;
-
-/// The fewest unanswered calls in a row that are an outage. A higher limit raises that to a tenth of itself.
-const OUTAGE: u32 = 10;
 
 /// How an attempt at an external call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +30,7 @@ pub struct UnrecordedCalls {
     limit: u32,
     on_unknown: OnUnknown,
     recorded: u64,
-    /// How many calls have been counted since the last recorded one.
+    /// How many calls since the last recorded one need a lookup.
     run: u32,
     /// For each counted call, the value of `recorded` at which it stops counting.
     expiries: VecDeque<u64>,
@@ -47,32 +45,34 @@ impl UnrecordedCalls {
     /// Records a call's end, and returns whether the calls must stop. The count then starts again from zero.
     /// `is_repeat` says that an earlier call for the same message may have acted.
     pub fn trips(&mut self, end: CallEnd, is_repeat: bool) -> bool {
-        let parks = self.on_unknown == OnUnknown::Park;
-        let counts = match end {
+        let counted = match end {
             CallEnd::Recorded => {
-                (self.recorded, self.run) = (self.recorded + 1, 0);
+                self.recorded += 1;
                 // Any process may have made the earlier call, so the entries name no message.
                 if is_repeat {
                     self.expiries.pop_front();
                 }
                 while self.expiries.pop_front_if(|expiry| *expiry <= self.recorded).is_some() {}
-                false
+                // The rest of a longer run was an outage, in which the scheduler has limited the calls.
+                std::mem::take(&mut self.run).min(tolerated_doubt(self.limit))
             }
             // An idempotency key or a check keeps a repeat from acting again.
-            CallEnd::Unrecorded => parks || !is_repeat,
-            // The other policies recover from the provider's outage without an operator.
-            CallEnd::Unanswered => parks,
-            CallEnd::Other => false,
+            CallEnd::Unrecorded => u32::from(self.on_unknown == OnUnknown::Park || !is_repeat),
+            CallEnd::Unanswered | CallEnd::Other => 0,
         };
-        self.expiries.extend(counts.then_some(self.recorded + WINDOW * u64::from(self.limit)));
-        self.run += u32::from(counts);
-        // In an outage, every further call would leave another message to an operator.
-        let is_outage = parks && end == CallEnd::Unanswered && self.run > OUTAGE.max(self.limit / 10);
-        let trips = is_outage || self.expiries.len() > self.limit as usize;
+        self.run += u32::from(end.needs_lookup(self.on_unknown));
+        self.expiries.extend((0..counted).map(|_| self.recorded + WINDOW * u64::from(self.limit)));
+        let trips = self.expiries.len() > self.limit as usize;
         if trips {
             self.reset();
         }
         trips
+    }
+
+    /// Returns whether so many calls in a row need a lookup that the consumer must slow down, on all its sources.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        self.run > tolerated_doubt(self.limit)
     }
 
     /// Starts the count again from zero.
@@ -83,6 +83,12 @@ impl UnrecordedCalls {
 }
 
 impl CallEnd {
+    /// Returns whether only an operator can find out what became of this call. The other policies recover by themselves.
+    #[must_use]
+    pub fn needs_lookup(self, on_unknown: OnUnknown) -> bool {
+        self == Self::Unanswered && on_unknown == OnUnknown::Park
+    }
+
     /// Returns whether the circuit breaker must cover this call even if the handler's options disable it, because
     /// [`UnrecordedCalls`] leaves it out. A pause would need an operator after each outage, and the park limit comes too
     /// late, because new messages outrun the retries.
@@ -127,11 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_trips_it_only_if_each_unanswered_call_needs_an_operator() {
-        let outage = [(Unanswered, false), (Other, false)];
-        assert_eq!(tripping_round(OnUnknown::Retry, &outage), None);
-        assert_eq!(tripping_round(OnUnknown::Park, &outage), Some(11));
+    fn unanswered_calls_trip_it_only_if_they_keep_recurring_and_each_needs_an_operator() {
+        let outage = [vec![(Unanswered, false); 200], vec![(Other, false), (Recorded, false)]].concat();
+        assert_eq!(tripping_round(OnUnknown::Park, &outage), Some(11), "one outage of any length does not");
         let partial = [vec![(Unanswered, false); 10], vec![(Recorded, false)]].concat();
-        assert_eq!(tripping_round(OnUnknown::Park, &partial), Some(11), "at its 101st call");
+        assert_eq!(tripping_round(OnUnknown::Park, &partial), Some(11), "after its 101st call");
+        assert_eq!(tripping_round(OnUnknown::Retry, &partial), None);
     }
 }

@@ -1,7 +1,7 @@
 //! What a scheduler tells the handler's policy about a batch, and the answer.
 
 use super::sizer::BatchTimes;
-use crate::{BatchId, BatchReport, Millis, OrderKey, Outcome, RetryPolicy};
+use crate::{BatchId, BatchReport, Millis, Order, OrderKey, Outcome, RetryPolicy};
 
 /// A handler's options for failures.
 #[derive(Clone, Copy, Debug)]
@@ -9,6 +9,9 @@ pub(crate) struct FailureOptions {
     pub(crate) retry: RetryPolicy,
     pub(crate) park_limit: Option<u32>,
     pub(crate) circuit_breaker: bool,
+    pub(crate) order: Order,
+    /// Whether a `failed` dead letter is retried.
+    pub(crate) retries_parked: bool,
     /// See [`QueueConfig::is_leased`](crate::queue::QueueConfig::is_leased).
     pub(crate) is_leased: bool,
 }
@@ -18,13 +21,25 @@ pub(crate) struct FailureOptions {
 pub(crate) struct FinishedBatch<M> {
     pub(crate) id: BatchId,
     pub(crate) first: M,
-    /// See [`Arrival::key`](crate::queue::Arrival::key).
-    pub(crate) key: Option<OrderKey>,
+    /// The message key of its culprit, or else of its first message, and how many of its messages have that key.
+    pub(crate) key: Option<(OrderKey, usize)>,
+    /// Whether later messages wait at the worker for its first, whatever their keys.
+    pub(crate) blocks_others: bool,
     /// How many messages it ran, without those that it postponed.
     pub(crate) messages: usize,
     pub(crate) attempt: u32,
     pub(crate) outcome: Outcome,
     pub(crate) report: BatchReport,
+}
+
+/// Returns [`FinishedBatch::key`], given each message's key.
+pub(crate) fn culprit_key(
+    keys: impl Iterator<Item = Option<OrderKey>> + Clone,
+    report: BatchReport,
+) -> Option<(OrderKey, usize)> {
+    // Most batches succeed, and need no key.
+    let key = keys.clone().nth(report.culprit.unwrap_or(0)).flatten().filter(|_| report.applied == 0)?;
+    Some((key, keys.filter(|other| *other == Some(key)).count()))
 }
 
 /// The size and speed of a successful batch.
@@ -50,8 +65,6 @@ pub(crate) enum Verdict {
     Done {
         /// Whether the circuit breaker has closed, so that scheduled retries should run now.
         ends_outage: bool,
-        /// Whether the batch reached the park limit, so that the policy has paused the handler.
-        reaches_park_limit: bool,
     },
     /// They run again at once, in smaller batches. That uses no attempt, because a message may fail only together with
     /// others.

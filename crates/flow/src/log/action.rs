@@ -46,10 +46,12 @@ pub enum Action<R> {
         /// One of the handler's partitions.
         tp: TopicPartition,
     },
-    /// Report that a handler reached its park limit. It stays paused until [`crate::Event::Paused`] resumes it.
-    ParkLimitReached {
-        /// The partition that reached the limit.
-        tp: TopicPartition,
+    /// Report that a handler is slowed, or that a success has ended that. See [`crate::Event::Slowed`].
+    Slowed {
+        /// The topic's index.
+        topic: u16,
+        /// Whether it is slowed.
+        is_slowed: bool,
     },
     /// Report that a handler's batch mode changed.
     BatchMode {

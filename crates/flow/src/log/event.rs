@@ -71,6 +71,13 @@ pub enum Event<R> {
         /// Whether it is paused now.
         is_paused: bool,
     },
+    /// A topic's handler was slowed on another source or in an earlier process, or is no longer slowed.
+    Slowed {
+        /// The topic's index.
+        topic: u16,
+        /// Whether it is slowed.
+        is_slowed: bool,
+    },
     /// The deadline from [`crate::LogScheduler::next_wakeup`] was reached.
     Tick,
     /// Partitions are being revoked and should drain. [`crate::Action::Released`] follows for each.
@@ -94,6 +101,7 @@ pub enum Event<R> {
 
 /// A handler's progress and options at the time its partition is assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct LaneStart {
     /// The progress row's `next`. It may exceed the start offset if Kafka's offset was lower.
     pub acknowledged: NextOffset,
@@ -107,6 +115,8 @@ pub struct LaneStart {
     pub park_limit: Option<u32>,
     /// Whether the handler has a [`crate::CircuitBreaker`].
     pub circuit_breaker: bool,
+    /// Whether a `failed` dead letter is retried.
+    pub retries_parked: bool,
     /// How many records one batch may take. At least 1.
     pub batch_size: usize,
     /// Whether a batch may also take records of other partitions.

@@ -58,6 +58,8 @@ impl Lane {
                 },
                 park_limit: lane.park_limit,
                 circuit_breaker: lane.circuit_breaker,
+                order: lane.order,
+                retries_parked: lane.retries_parked,
                 is_leased: false,
             },
             confirmed: true,

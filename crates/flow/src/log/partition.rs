@@ -78,6 +78,10 @@ impl<R> Partition<R> {
         self.lane.fetched(offset, key)
     }
 
+    pub(crate) fn key(&self, offset: Offset) -> Option<OrderKey> {
+        self.buffered.get(&offset)?.key
+    }
+
     /// Returns whether an upcoming record is suspected of crashing the process.
     pub(crate) fn has_suspect(&self) -> bool {
         self.is_open() && self.lane.needs_isolation()

@@ -228,6 +228,7 @@ impl QueueScheduler {
     fn request_messages(&mut self) {
         if self.probe.is_some()
             || self.now < self.busy_until
+            || (self.config.is_leased && self.policy.gap_end(self.now).is_some())
             || self.receive == Request::Pending
             || self.in_flight_bytes() >= self.config.max_bytes
         {

@@ -11,7 +11,8 @@ use crate::{BatchId, BatchMode, BatchReport, MAX_CRASHES, Millis, OnFailure, Out
 impl QueueScheduler {
     pub(super) fn dispatch(&mut self) {
         self.actions.extend(self.policy.tick(self.now).map(QueueAction::BatchMode));
-        while let Some(ticket) = self.policy.release(self.now) {
+        while let Some((ticket, parks)) = self.policy.release(self.now) {
+            self.backlog.entries.entry(ticket).and_modify(|entry| entry.retry.park |= parks);
             self.backlog.schedule(ticket, self.now);
         }
         self.backlog.wake(self.now);

@@ -2,13 +2,12 @@
 
 use super::scheduler::SourceState;
 use super::{Arrival, QueueAction, QueueBatch, QueueScheduler, QueueStop, Ticket};
-use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
 use crate::handler::sizer::BatchTimes;
 use crate::handler::throttle::Throttle;
-use crate::handler::verdict::{CommittedBatch, FinishedBatch, Verdict};
+use crate::handler::verdict::{CommittedBatch, FinishedBatch, Verdict, culprit_key};
 use crate::waiting::local_backoff;
-use crate::{BatchId, BatchReport, Millis, Outcome};
+use crate::{BatchId, BatchReport, Millis, Order, Outcome};
 
 impl QueueScheduler {
     /// Frees a batch's slot.
@@ -40,9 +39,12 @@ impl QueueScheduler {
         }
         let first = batch.tickets[0];
         let messages = batch.tickets.len().saturating_sub(report.postponed);
-        let (mut retry, Arrival { key, group, is_replay, is_failing, .. }) =
+        let (mut retry, Arrival { unit, group, is_replay, is_failing, .. }) =
             self.backlog.entries.get(&first).map_or_default(|entry| (entry.retry, entry.arrival));
-        let counted = BatchReport { parked: self.counted_dead_letters(&batch, report), ..report };
+        let keys =
+            batch.tickets[..messages].iter().map(|ticket| self.backlog.entries.get(ticket)?.arrival.key);
+        let key = culprit_key(keys, report);
+        let blocks_others = self.config.order == Order::Partition && unit.is_some();
         match outcome {
             Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
             Outcome::Misconfigured => return self.stop(first, QueueStop::Misconfigured),
@@ -60,8 +62,16 @@ impl QueueScheduler {
             _ if messages == 1 && !self.backlog.entries.contains_key(&first) => return,
             _ => {}
         }
-        let finished =
-            FinishedBatch { id, first, messages, attempt: batch.attempt, outcome, report: counted, key };
+        let finished = FinishedBatch {
+            id,
+            first,
+            messages,
+            attempt: batch.attempt,
+            outcome,
+            report,
+            key,
+            blocks_others,
+        };
         let was_open = self.policy.is_circuit_open();
         let verdict =
             self.policy.finished(self.now, self.config.failure_options(is_replay), finished, &mut retry);
@@ -69,11 +79,11 @@ impl QueueScheduler {
             self.window = self.config.max_running;
             self.actions.push(QueueAction::Circuit { is_open: !was_open });
         }
+        self.actions.extend(self.policy.take_slowdown_news().map(QueueAction::Slowed));
         match verdict {
-            Verdict::Done { ends_outage, reaches_park_limit } => {
+            Verdict::Done { ends_outage } => {
                 self.adapt(&batch, CommittedBatch { messages, attempt: batch.attempt, took, report });
                 self.actions.extend(ends_outage.then_some(QueueAction::RetryParked));
-                self.actions.extend(reaches_park_limit.then_some(QueueAction::ParkLimitReached));
             }
             // After a database failure, the probe delays the batch.
             _ if messages > 1 => self.several_failed(&batch, outcome, report),
@@ -88,29 +98,6 @@ impl QueueScheduler {
                 }
             }
         }
-    }
-
-    /// Returns how many of a batch's dead letters count towards the park limit. One key must not pause the others.
-    fn counted_dead_letters(&mut self, batch: &QueueBatch, report: BatchReport) -> usize {
-        if report.applied > 0 {
-            self.parking_keys.truncate(0);
-        }
-        if report.parked <= report.scheduled {
-            return report.parked;
-        }
-        let key = |ticket: &Ticket| self.backlog.entries.get(ticket)?.arrival.key;
-        let last_parked = batch.tickets.get(report.culprit.unwrap_or(0)).and_then(key);
-        if let Some(key) = last_parked {
-            self.parking_keys.insert(key);
-        }
-        // That many keys in a row point to the handler.
-        if self.parking_keys.len() >= OPEN_AT {
-            return report.parked;
-        }
-        let is_new = last_parked.is_some_and(|key| self.parked_keys.insert(key));
-        let known =
-            batch.tickets.iter().filter_map(key).filter(|key| self.parked_keys.contains(*key)).count();
-        report.parked.saturating_sub(known) + usize::from(is_new)
     }
 
     /// Queues a committed batch's messages for acknowledgement, except those that it postponed.

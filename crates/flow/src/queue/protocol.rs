@@ -32,6 +32,8 @@ pub struct QueueConfig {
     pub retry: RetryPolicy,
     pub park_limit: Option<u32>,
     pub circuit_breaker: bool,
+    /// Whether a `failed` dead letter is retried.
+    pub retries_parked: bool,
     /// Whether the messages are leased from the database, which keeps their attempts and order. Failed ones wait there.
     pub is_leased: bool,
     /// How long running batches may take to finish before the source is closed.
@@ -44,11 +46,11 @@ pub struct QueueConfig {
 
 impl QueueConfig {
     pub(super) fn failure_options(&self, is_replay: bool) -> FailureOptions {
-        let Self { mut retry, park_limit, mut circuit_breaker, is_leased, .. } = *self;
+        let Self { mut retry, park_limit, mut circuit_breaker, order, retries_parked, is_leased, .. } = *self;
         if is_replay {
             (retry.attempts, circuit_breaker) = (1, false);
         }
-        FailureOptions { retry, park_limit, circuit_breaker, is_leased }
+        FailureOptions { retry, park_limit, circuit_breaker, order, retries_parked, is_leased }
     }
 }
 
@@ -84,7 +86,7 @@ pub struct Arrival {
     pub unit: Option<OrderKey>,
     /// One batch at a time runs the messages of a group. Unlike in a unit, one that waits lets later ones pass.
     pub group: Option<OrderKey>,
-    /// The messages with one key count as one towards the circuit breaker and a park limit that pauses.
+    /// The messages with one key count as one towards the circuit breaker and the park limit.
     pub key: Option<OrderKey>,
     /// Whether the source leased it as a retry.
     pub was_tried: bool,
@@ -128,6 +130,8 @@ pub enum QueueEvent {
     Closed,
     /// The handler was paused or resumed. A paused handler closes its source, so that it holds no deliveries.
     Paused(bool),
+    /// The handler was slowed on another source or in an earlier process, or is no longer slowed.
+    Slowed(bool),
     /// The deadline from `next_wakeup` was reached.
     Tick,
     /// Shut down.
@@ -177,8 +181,8 @@ pub enum QueueAction {
     RetryParked,
     /// The circuit breaker has opened or closed. Sent only to a source that schedules retries itself.
     Circuit { is_open: bool },
-    /// Report that the handler reached its park limit. It stays paused until `Paused` resumes it.
-    ParkLimitReached,
+    /// Report that the handler is slowed, or that a success has ended that.
+    Slowed(bool),
     /// Report that the batch mode changed.
     BatchMode(BatchMode),
     /// Report that this message stops the worker. The scheduler starts draining.

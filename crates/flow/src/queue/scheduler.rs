@@ -5,7 +5,6 @@ use super::passed_over::PassedOver;
 use super::{HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
-use crate::handler::recent_keys::RecentKeys;
 use crate::handler::retry_slots::RetrySlots;
 use crate::handler::throttle::Throttle;
 use crate::{BatchId, Millis, OrderKey};
@@ -91,10 +90,6 @@ pub struct QueueScheduler {
     pub(super) run_alone: usize,
     pub(super) policy: HandlerPolicy<Ticket>,
     pub(super) retry_slots: RetrySlots,
-    /// The keys that have counted towards the park limit.
-    pub(super) parked_keys: RecentKeys,
-    /// The keys that have had a message parked since one was applied.
-    pub(super) parking_keys: RecentKeys,
     /// Until when it receives nothing, unless a batch ends, because it has given messages back.
     pub(super) busy_until: Millis,
     /// The classes that get the next slots, longest waiting first.
@@ -151,8 +146,6 @@ impl QueueScheduler {
             run_alone: 0,
             policy: HandlerPolicy::new(config.seed, config.unix_time),
             backoffs: HashMap::new(),
-            parked_keys: RecentKeys::default(),
-            parking_keys: RecentKeys::default(),
             busy_until: Millis(0),
             passed_over: Vec::new(),
             retry_slots: RetrySlots::new(config.max_running),
@@ -175,6 +168,7 @@ impl QueueScheduler {
             QueueEvent::Probed(works) => self.probed(works),
             QueueEvent::Closed => self.closed(),
             QueueEvent::Paused(is_paused) => self.set_paused(is_paused),
+            QueueEvent::Slowed(is_slowed) => self.policy.set_slowed(is_slowed),
             QueueEvent::Tick => {}
             QueueEvent::Drain => self.shut_down(),
         }
@@ -198,6 +192,7 @@ impl QueueScheduler {
         [
             self.backlog.next_wakeup(),
             self.policy.next_wakeup(),
+            self.policy.gap_end(self.now),
             self.extend.due().filter(|_| holds_any),
             self.ack.due(),
             self.receive.due(),

@@ -204,7 +204,7 @@ impl World {
                 Action::Reassign { tp, .. } => {
                     self.models.remove(&tp);
                 }
-                Action::RetryParked { .. } | Action::ParkLimitReached { .. } | Action::BatchMode { .. } => {
+                Action::RetryParked { .. } | Action::Slowed { .. } | Action::BatchMode { .. } => {
                     unreachable!("these handlers have no circuit breaker")
                 }
                 Action::Finished => self.finished = true,

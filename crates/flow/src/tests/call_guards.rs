@@ -8,7 +8,8 @@ use crate::handler::retry::RetryState;
 use crate::handler::verdict::{FailureOptions, FinishedBatch, Verdict};
 use crate::waiting::{DispatchOptions, Dispatcher, LeasedRow};
 use crate::{
-    BatchId, BatchReport, CallEnd, FailurePolicy, Millis, OnFailure, OnUnknown, Outcome, UnrecordedCalls,
+    BatchId, BatchReport, CallEnd, FailurePolicy, Millis, OnFailure, OnUnknown, Order, Outcome,
+    UnrecordedCalls,
 };
 
 const BACKLOG: u32 = 300;
@@ -19,7 +20,8 @@ enum Guard {
     Breaker,
     /// Pauses the consumer.
     UnrecordedCount,
-    ParkLimit,
+    /// Slows the calls to one a minute or fewer.
+    Slowdown,
     OnFailureStop,
 }
 
@@ -87,6 +89,8 @@ impl Cell {
             retry: policy.retry(),
             park_limit: policy.park_limit,
             circuit_breaker: policy.has_breaker(),
+            order: Order::Partition,
+            retries_parked: self.has_schedule,
             is_leased: self.is_job,
         }
     }
@@ -96,6 +100,7 @@ impl Cell {
         let report = BatchReport {
             is_data_error: end == CallEnd::Unrecorded,
             needs_breaker: end.needs_breaker(is_repeat, self.on_unknown, self.options().park_limit),
+            needs_lookup: end.needs_lookup(self.on_unknown),
             ..BatchReport::default()
         };
         let batch = finished(attempt, Outcome::Failed, report);
@@ -106,8 +111,8 @@ impl Cell {
     fn park(self, policy: &mut HandlerPolicy<u32>, attempt: u32) -> bool {
         let report = BatchReport { parked: 1, scheduled: self.has_schedule.into(), ..BatchReport::default() };
         let batch = finished(attempt, Outcome::Done, report);
-        let verdict = policy.finished(Millis(0), self.options(), batch, &mut RetryState::parking(attempt));
-        matches!(verdict, Verdict::Done { reaches_park_limit: true, .. })
+        policy.finished(Millis(0), self.options(), batch, &mut RetryState::parking(attempt));
+        policy.gap_end(Millis(0)).is_some()
     }
 
     /// Calls once for each message of a backlog, as when new messages outrun the retries. Returns after how many calls each
@@ -121,7 +126,11 @@ impl Cell {
             let acting = [
                 (Guard::Breaker, policy.is_circuit_open()),
                 (Guard::UnrecordedCount, count.as_mut().is_some_and(|count| count.trips(end, false))),
-                (Guard::ParkLimit, verdict == Verdict::Park && self.park(&mut policy, 1)),
+                (
+                    Guard::Slowdown,
+                    (verdict == Verdict::Park && self.park(&mut policy, 1))
+                        || policy.gap_end(Millis(0)).is_some(),
+                ),
                 (Guard::OnFailureStop, verdict == Verdict::Stop),
             ];
             for (guard, _) in acting.into_iter().filter(|(_, acts)| *acts) {
@@ -133,7 +142,16 @@ impl Cell {
 }
 
 fn finished(attempt: u32, outcome: Outcome, report: BatchReport) -> FinishedBatch<u32> {
-    FinishedBatch { id: BatchId(0), first: 0, key: None, messages: 1, attempt, outcome, report }
+    FinishedBatch {
+        id: BatchId(0),
+        first: 0,
+        key: None,
+        blocks_others: true,
+        messages: 1,
+        attempt,
+        outcome,
+        report,
+    }
 }
 
 #[test]
@@ -148,20 +166,23 @@ fn only_park_limit_off_leaves_calls_without_a_guard() {
                 (Some(_), CallEnd::Unanswered, OnUnknown::Retry | OnUnknown::Check) => {
                     Some((Guard::Breaker, 5))
                 }
-                (Some(limit), CallEnd::Unanswered, _) => {
-                    Some((Guard::UnrecordedCount, (limit / 10).max(10).min(limit) + 1))
-                }
+                (Some(_), CallEnd::Unanswered, _) => Some((Guard::Slowdown, 11)),
                 (Some(limit), _, _) => Some((Guard::UnrecordedCount, limit + 1)),
             };
             // Another guard may come before the count.
             if matches!(expected, Some((Guard::UnrecordedCount, _))) {
                 guards.retain(|guard, _| *guard == Guard::UnrecordedCount);
             }
-            // Only a handler that parks each failure at once also reaches the park limit, which needs an operator.
+            if let Some((Guard::Slowdown, calls)) = expected {
+                guards.remove(&Guard::Breaker);
+                // Its dead letters may reach a low park limit first.
+                guards.entry(Guard::Slowdown).and_modify(|at| *at = calls.max(*at));
+            }
+            // Only a handler that parks each failure at once also reaches the park limit.
             let parks = cell.attempts == Some(1) && cell.options().retry.on_failure == OnFailure::Park;
             if parks && matches!(expected, Some((Guard::Breaker, _))) {
                 let is_counted = !cell.has_schedule;
-                assert_eq!(guards.remove(&Guard::ParkLimit).is_some(), is_counted, "{cell:?}");
+                assert_eq!(guards.remove(&Guard::Slowdown).is_some(), is_counted, "{cell:?}");
             }
             assert_eq!(guards, expected.into_iter().collect::<BTreeMap<_, _>>(), "{cell:?}, {end:?}");
         }
@@ -205,7 +226,7 @@ fn an_unanswered_call_slows_the_leases_even_if_it_retries_a_dead_letter() {
         let row = LeasedRow { was_parked, is_stored: !was_parked, ..LeasedRow::default() };
         for needs_breaker in [false, true] {
             let mut report = BatchReport { needs_breaker, ..BatchReport::default() };
-            assert_eq!(dispatcher.failed(row, Outcome::Failed, &mut report), needs_breaker);
+            assert_eq!(dispatcher.failed(Millis(0), row, Outcome::Failed, &mut report), needs_breaker);
         }
     }
 }

@@ -117,6 +117,7 @@ impl TestDriver {
             on_failure,
             park_limit,
             circuit_breaker: self.circuit_breaker,
+            retries_parked: true,
             batch_size,
             shares: self.shares,
             parks_stuck,

@@ -23,6 +23,7 @@ pub(super) fn config(order: Order) -> QueueConfig {
         retry: RetryPolicy { attempts: 3, on_failure: OnFailure::Park, parks_stuck: false },
         park_limit: None,
         circuit_breaker: true,
+        retries_parked: true,
         is_leased: false,
         drain: Millis(1_000),
         seed: 0,
@@ -388,16 +389,16 @@ fn run_one(
 #[test]
 fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
     let parked = (Outcome::Done, BatchReport { parked: 1, ..BatchReport::default() });
-    for (end, action) in [
-        ((Outcome::Failed, BatchReport::default()), QueueAction::Circuit { is_open: true }),
-        (parked, QueueAction::ParkLimitReached),
+    for (end, action, enough) in [
+        ((Outcome::Failed, BatchReport::default()), QueueAction::Circuit { is_open: true }, 5),
+        (parked, QueueAction::Slowed(true), 2),
     ] {
-        for keys in [1, 4, 5, 300] {
+        for keys in [1, 2, 4, 5, 300] {
             let config = QueueConfig { is_leased: true, park_limit: Some(100), ..config(Order::None) };
             let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
             let trips =
                 (0..300).any(|number| run_one(&mut scheduler, number, number % keys, end).contains(&action));
-            assert_eq!(trips, keys >= 5, "{keys} keys: {action:?}");
+            assert_eq!(trips, keys >= enough, "{keys} keys: {action:?}");
         }
     }
 }

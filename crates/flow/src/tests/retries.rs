@@ -149,7 +149,7 @@ fn a_requested_retry_delay_is_used() {
 }
 
 #[test]
-fn the_park_limit_pauses_the_handler_after_the_parked_records() {
+fn the_park_limit_slows_the_handler_until_a_record_applies() {
     let mut driver = TestDriver::new(Config::default());
     (driver.park_limit, driver.batch_size) = (Some(3), 10);
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -160,11 +160,21 @@ fn the_park_limit_pauses_the_handler_after_the_parked_records() {
         assert_eq!(batch.offsets(), [offset]);
         driver.finish_as(batch.id, Outcome::Done, BatchReport { parked: 1, ..BatchReport::default() });
     }
-    assert!(driver.has(&Action::ParkLimitReached { tp: TP }));
+    assert!(driver.has(&Action::Slowed { topic: TP.topic, is_slowed: true }));
     driver.record(3);
     assert!(driver.started().is_empty());
     driver.sleep();
     assert_eq!(driver.complete_commit(true), 3, "what is parked is not read again");
+    (4..9).for_each(|offset| driver.record(offset));
+    for (minute, report) in [(1, (1, 0)), (2, (0, 1))] {
+        let batch = next_start(&mut driver);
+        assert_eq!((driver.now, batch.records.len()), (Millis(minute * 60_000), 1));
+        assert!(!driver.scheduler.snapshot().circuit_open.is_empty());
+        let (parked, applied) = report;
+        driver.finish_as(batch.id, Outcome::Done, BatchReport { applied, parked, ..BatchReport::default() });
+    }
+    assert!(driver.has(&Action::Slowed { topic: TP.topic, is_slowed: false }));
+    assert!(!driver.started().is_empty() && driver.scheduler.snapshot().circuit_open.is_empty());
 }
 
 #[test]
@@ -178,7 +188,7 @@ fn blocked_records_do_not_affect_the_park_limit() {
         let (parked, blocked) = if offset % 10 == 0 { (1, 0) } else { (0, 1) };
         driver.finish_as(batch.id, Outcome::Done, BatchReport { parked, blocked, ..BatchReport::default() });
     }
-    assert!(driver.has(&Action::ParkLimitReached { tp: TP }));
+    assert!(driver.has(&Action::Slowed { topic: TP.topic, is_slowed: true }));
 }
 
 /// Advances the clock until a batch starts, and returns it.

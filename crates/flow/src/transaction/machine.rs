@@ -255,7 +255,7 @@ impl TransactionMachine {
         let Some(&(rule, prospect)) = self.holds.get(index) else { return true };
         match self.decisions[index] {
             ClaimDecision::Blocked => true,
-            ClaimDecision::Collision => rule.holds(Prospect::Hopeless),
+            ClaimDecision::Collision => false,
             ClaimDecision::Fresh => rule.holds(prospect),
             _ => rule.holds(Prospect::Replay),
         }
@@ -575,8 +575,7 @@ impl TransactionMachine {
     /// later decision assumed that it would be applied.
     fn parks_in_place(&self, index: usize) -> bool {
         let BatchEntry { key, order, .. } = self.entries[index];
-        let order =
-            order.filter(|_| self.holds.get(index).is_none_or(|(rule, _)| rule.holds(Prospect::Hopeless)));
+        let order = order.filter(|_| self.holds.is_empty());
         let depends = |later: &BatchEntry| {
             (key.is_some() && later.key == key) || (order.is_some() && later.order == order)
         };

@@ -100,9 +100,8 @@ impl Dispatcher {
     /// `config` has the handler's options as they would apply to a broker's queue.
     #[must_use]
     pub fn new(mut config: QueueConfig, options: DispatchOptions) -> Self {
-        match options.workers {
-            0 => config.park_limit = None,
-            workers => config.max_running = workers,
+        if options.workers > 0 {
+            config.max_running = options.workers;
         }
         config.is_leased = true;
         config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch_size);
@@ -257,15 +256,29 @@ impl Dispatcher {
         self.events.push(WaitingEvent::Applied(key_hash));
     }
 
+    /// Reports that the handler applied a message from a broker, so its dependencies work.
+    pub fn applied_elsewhere(&mut self) {
+        self.limits.retries.end_pacing();
+    }
+
     /// Reports a message's failed attempt, and completes the scheduler's `report`. Returns whether an outage could explain it.
-    pub fn failed(&mut self, row: LeasedRow<'_>, outcome: Outcome, report: &mut BatchReport) -> bool {
+    pub fn failed(
+        &mut self,
+        now: Millis,
+        row: LeasedRow<'_>,
+        outcome: Outcome,
+        report: &mut BatchReport,
+    ) -> bool {
         if row.was_tried {
             self.limits.retries.failed();
         }
+        let is_covered = self.config.circuit_breaker && outcome == Outcome::Failed;
+        if row.was_parked && is_covered && !report.is_data_error {
+            self.limits.retries.dead_letter_failed(now);
+        }
         // A message that was parked before says nothing about an outage.
         report.is_data_error |= self.options.workers == 0 && !row.is_stored;
-        let may_be_outage = report.needs_breaker
-            || (self.config.circuit_breaker && outcome == Outcome::Failed && !report.is_data_error);
+        let may_be_outage = report.needs_breaker || (is_covered && !report.is_data_error);
         if may_be_outage {
             self.events.push(WaitingEvent::Failed { key: row.key_hash, was_retry: row.was_tried });
         }
@@ -305,12 +318,12 @@ impl Dispatcher {
     #[must_use]
     pub fn park_report(&self, row: LeasedRow<'_>, cause: ParkCause, will_retry: bool) -> BatchReport {
         let counts = match cause {
-            // `Filter` only means that `when` has changed. `UnrecordedCalls` has counted the call of an `Unknown`.
+            // `Filter` only means that `when` has changed. The call of an `Unknown` has been counted.
             ParkCause::Filter | ParkCause::Unknown => false,
             ParkCause::Other => true,
         };
         // A failed replay says nothing about new messages.
-        let counts = counts && row.is_stored;
+        let counts = counts && !row.was_parked;
         BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() }
     }
 }

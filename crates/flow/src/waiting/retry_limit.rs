@@ -4,6 +4,13 @@ use crate::Millis;
 use crate::handler::circuit::Probes;
 use crate::queue::BUSY_FOR;
 
+/// While nothing succeeds, failing retries of dead letters are this far apart, after a burst of ten. With the untried messages
+/// behind an open breaker, a dependency that is down then gets about a call a second.
+const GAP: Millis = Millis(2_000);
+const BURST: Millis = Millis(10 * GAP.0);
+/// The longest wait after many have failed together.
+const MAX_WAIT: Millis = Millis(60_000);
+
 /// One consumer's limit on leased retries. A retry is any waiting message that has been tried before.
 /// `healthy_jobs_pass_retries_that_time_out` needs its window, and `a_failing_service_gets_few_calls` its probes.
 #[derive(Debug)]
@@ -18,6 +25,8 @@ pub(super) struct RetryLimit {
     busy_until: Millis,
     /// Set while the circuit breaker is open. Retries are then leased one at a time.
     probes: Option<Probes>,
+    /// When the gaps of the dead letters that have failed since the last success end.
+    gaps_end: Millis,
 }
 
 impl RetryLimit {
@@ -30,12 +39,14 @@ impl RetryLimit {
             is_failing: false,
             busy_until: Millis(0),
             probes: None,
+            gaps_end: Millis(0),
         }
     }
 
     /// Returns from when retries may be leased, or `None` until one of the leased ones ends.
     pub(super) fn available_at(&self) -> Option<Millis> {
         let at = if self.leased < self.busy_window() { Millis(0) } else { self.busy_until };
+        let at = at.max(Millis(self.gaps_end.0.saturating_sub(BURST.0)));
         (self.leased < self.window).then(|| self.probes.map_or(at, |probes| probes.next.max(at)))
     }
 
@@ -79,9 +90,19 @@ impl RetryLimit {
 
     /// Records that the handler applied a message, so an outage may have ended.
     pub(super) fn applied(&mut self, now: Millis) {
+        self.end_pacing();
         if let Some(probes) = &mut self.probes {
             probes.restart(now);
         }
+    }
+
+    pub(super) fn end_pacing(&mut self) {
+        self.gaps_end = Millis(0);
+    }
+
+    /// Records that a dead letter failed again in a way that an outage could explain.
+    pub(super) fn dead_letter_failed(&mut self, now: Millis) {
+        self.gaps_end = (self.gaps_end.max(now) + GAP).min(now + BURST + MAX_WAIT);
     }
 
     pub(super) fn failed(&mut self) {

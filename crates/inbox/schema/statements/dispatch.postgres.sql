@@ -152,7 +152,7 @@ WITH due AS (
     extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
     extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
     extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-    coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+    coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
     d.timer_name IS NOT NULL AS is_named,
     CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
         AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
@@ -192,7 +192,7 @@ extract(epoch FROM d.parked_at)::int8 AS parked_at,
 extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
 extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
 extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
 d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
@@ -221,7 +221,7 @@ extract(epoch FROM d.parked_at)::int8 AS parked_at,
 extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
 extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
 extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
 d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'

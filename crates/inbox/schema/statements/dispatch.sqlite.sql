@@ -175,7 +175,7 @@ d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
 d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
@@ -216,7 +216,7 @@ d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
 d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
@@ -248,7 +248,7 @@ d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
 d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'

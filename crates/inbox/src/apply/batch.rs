@@ -319,6 +319,7 @@ pub fn summarise(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> (O
                 round_trip: done.times.begin,
                 handlers: done.times.handlers.into(),
                 applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
+                stored: done.dispositions.iter().filter(|it| **it == Disposition::Stored).count(),
                 parked: done.given_up,
                 scheduled: done.scheduled,
                 blocked: done.blocked,
@@ -344,6 +345,7 @@ pub fn summarise(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> (O
                     left_state: matches!(failure.cancel_cause(), Some(CancelCause::LeftState(_))),
                     is_data_error: failure.describes_data(),
                     needs_breaker: failure.needs_breaker,
+                    needs_lookup: failure.needs_lookup,
                     ..report
                 },
             )

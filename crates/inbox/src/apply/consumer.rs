@@ -159,7 +159,7 @@ impl<DB: Store> Consumer<DB> {
     /// Starts a count of its unrecorded calls, unless it has `park_limit = off`.
     pub fn unrecorded_calls(&self) -> Option<UnrecordedCalls> {
         let options = &self.spec().options;
-        options.failures.park_limit.map(|limit| UnrecordedCalls::new(limit, options.on_unknown))
+        options.failures.unrecorded_limit.map(|limit| UnrecordedCalls::new(limit, options.on_unknown))
     }
 
     /// Gives its external calls a supervisor, unless they have one.

@@ -26,7 +26,7 @@ pub(super) fn assign_keys<DB: Store>(
 ) {
     let (order, is_stored) = (handler.spec.options.order, handler.spec.options.workers.is_some());
     for (index, decoded) in batch.iter_mut().enumerate() {
-        let key = decoded.message.key();
+        let key = decoded.message.ordering_key();
         let (source, unit, is_kept) = match (origin, decoded.message.position()) {
             (Origin::Log(_), Some(at)) => {
                 (&*at.topic, Some(at.partition), key.is_some() || !handler.is_scattered(&at.topic))
@@ -44,6 +44,8 @@ pub(super) fn assign_keys<DB: Store>(
         decoded.hold = HoldRule::of(order, is_stored, SourceOrder { has_key: key.is_some(), is_kept });
         // Stored messages take their order from this key, even if a dead letter would not hold it.
         if decoded.hold != HoldRule::Never || (is_stored && order != Order::None) {
+            // Where the source orders them, messages with an empty key stay behind those that 0.2 stored under it.
+            let key = if is_kept { decoded.message.key() } else { key };
             decoded.order_key = order_keys::of_message(source, key, unit);
         }
     }

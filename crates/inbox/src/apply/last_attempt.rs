@@ -7,10 +7,10 @@ use sqlx::Pool;
 use super::BatchRow;
 use crate::api::{HandlerSpec, Store};
 use crate::calls;
-use crate::db::ConsumerId;
+use crate::db::{ConsumerId, executable};
 use crate::failure::{Failure, Reason};
-use crate::waiting::{WaitingRow, transitions};
-use handstamp_flow::{HoldRule, OnUnknown, SourceOrder};
+use crate::waiting::{DIRECT_SOURCE, NO_UNIT, WaitingRow, transitions};
+use handstamp_flow::{HoldRule, OnUnknown, Prospect, SourceOrder};
 
 /// The failure that ends a waiting message's attempts.
 #[derive(Clone, Copy)]
@@ -40,8 +40,9 @@ pub async fn record_failure<DB: Store>(
 ) -> Result<RecordedFailure, Failure> {
     let ParkRequest { reason, error, attempts, retry_after } = request;
     let options = &spec.options;
-    // An operator's replay starts no schedule.
-    let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
+    // An operator's replay starts no schedule, unless it is the first to reach the handler.
+    let is_new = !row.has_failed() || row.awaits_deploy;
+    let age = row.retried_for.or(is_new.then_some(Duration::ZERO));
     let (checks, was_unknown) = (options.on_unknown == OnUnknown::Check, row.has_reason(Reason::Unknown));
     let age = age.filter(|_| !(checks && was_unknown));
     let delay = age
@@ -64,9 +65,17 @@ pub async fn record_failure<DB: Store>(
     let is_checked = is_settled && checks && reason == Reason::Failed && row.retried_for.is_some();
     let error = if is_checked { calls::without_doubt(last_error) } else { error };
     let is_stored = row.has_reason(Reason::Stored);
-    let holds = holds::<DB>(pool, spec, row, reason, retry_in.is_some()).await?
-        && !(is_stored && request.reason == Reason::Filter);
-    let failed = transitions::FailedRow { id: row.id, on_dead, holds, is_settled };
+    let rule = hold_rule::<DB>(pool, spec, row).await?;
+    let holds = holds(spec, row, rule, reason, retry_in.is_some());
+    // A schedule goes on after a period that has no retry, and so overtakes it.
+    let is_retried = row.has_reason(Reason::Failed) && row.retried_for.is_some();
+    let awaits_deploy = (is_new || is_retried)
+        && (holds || (rule == HoldRule::Never && !row.is_period()))
+        && rule.awaits_deploy(reason.prospect(false, row.event_key.is_some()));
+    let failed_build = if awaits_deploy { Some(executable::current().await) } else { None };
+    let is_new_cause = (awaits_deploy || row.awaits_deploy) && !row.has_reason(reason);
+    let failed =
+        transitions::FailedRow { id: row.id, on_dead, holds, is_settled, is_new_cause, failed_build };
     if is_stored {
         if let Some(own) = BatchRow::of(spec, row).own_key.filter(|_| holds) {
             transitions::leave_unit(pool, row.id, own).await?;
@@ -80,30 +89,37 @@ pub async fn record_failure<DB: Store>(
     Ok(RecordedFailure { reason, error: error.to_owned(), will_retry: retry_in.is_some() })
 }
 
-/// Returns whether a row that has failed for this reason holds back the later ones with its order key.
-async fn holds<DB: Store>(
+async fn hold_rule<DB: Store>(
     pool: &Pool<DB>,
     spec: &HandlerSpec,
     row: &WaitingRow,
-    reason: Reason,
-    will_retry: bool,
-) -> Result<bool, Failure> {
+) -> Result<HoldRule, Failure> {
     if row.began_as_job() {
-        return Ok(true);
+        return Ok(if row.order_key.is_some() { HoldRule::UnlessHopeless } else { HoldRule::Never });
+    }
+    let has_key = row.ordering_key().is_some();
+    let may_scatter = !has_key && row.topic.is_some();
+    let is_unordered = row.source_name() == DIRECT_SOURCE || row.unit == Some(NO_UNIT);
+    let is_kept = !(is_unordered || (may_scatter && transitions::is_scattered(pool, row.id).await?));
+    let source = SourceOrder { has_key, is_kept: is_kept || (has_key && row.order_key.is_some()) };
+    Ok(HoldRule::of(spec.options.order, spec.options.workers.is_some(), source))
+}
+
+/// Returns whether a row that has failed for this reason holds back the later ones with its order key.
+fn holds(spec: &HandlerSpec, row: &WaitingRow, rule: HoldRule, reason: Reason, will_retry: bool) -> bool {
+    // A job's failure job must run before the next job of its key, and then releases that.
+    let awaits_failure_job = row.began_as_job() && spec.on_dead.is_some() && reason != Reason::Collision;
+    // A final dead letter that 0.2 stored may hold its key.
+    let is_unchanged =
+        row.has_reason(reason) && reason.prospect(false, row.event_key.is_some()) == Prospect::Hopeless;
+    let stays_in_doubt = reason == Reason::Rejected && row.has_reason(Reason::TransactionEnded);
+    if awaits_failure_job || is_unchanged || stays_in_doubt {
+        return true;
     }
     // A row that has failed before is the original, and an operator may have dropped only a spare copy.
-    let reason = match reason {
-        Reason::Resent if !row.has_failed() => return Ok(false),
-        Reason::Resent => Reason::Failed,
-        reason => reason,
-    };
-    let has_key = row.message_key.is_some();
-    let may_scatter = !has_key && row.topic.is_some() && row.order_key.is_some();
-    let is_kept = !(may_scatter && transitions::is_scattered(pool, row.id).await?);
+    let reason = if reason == Reason::Resent && row.has_failed() { Reason::Failed } else { reason };
     // Its retries begin only once it is first, so the waits behind several bad messages would add up.
     let parked_at = UNIX_EPOCH + Duration::from_secs(row.parked_at.unsigned_abs());
     let is_recent = spec.options.failures.retry_for > Some(parked_at.elapsed().unwrap_or_default().into());
-    let rule =
-        HoldRule::of(spec.options.order, spec.options.workers.is_some(), SourceOrder { has_key, is_kept });
-    Ok(rule.holds(reason.prospect(will_retry && is_recent)))
+    rule.holds(reason.prospect(will_retry && is_recent, row.event_key.is_some()))
 }

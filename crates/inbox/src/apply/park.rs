@@ -53,6 +53,7 @@ impl ParkCause {
             .and_then(|schedule| schedule.delay(Millis(0)));
         NewRow {
             retry_in: retry_in.map(Into::into),
+            failed_build: None,
             consumer,
             reason: self.reason,
             error: &self.error,

@@ -48,7 +48,7 @@ impl BatchUnits {
         let locks_keys =
             order == Order::Key && spec.versions.is_some_and(|guard| guard.versions.start().is_some());
         for (index, message) in messages.iter().enumerate() {
-            let key = message.key();
+            let key = message.ordering_key();
             let place = match &batch.origin {
                 Origin::Direct => None,
                 Origin::Log(_) => message.position().map(|at| (&*at.topic, Some(at.partition), Route::Live)),

@@ -82,7 +82,7 @@ impl BatchRow {
         let is_unordered = spec.options.order == Order::None
             || row.source.as_deref() == Some(DIRECT_SOURCE)
             || row.unit == Some(NO_UNIT)
-            || (is_stored && row.message_key.is_none() && row.order_key.is_none());
+            || (is_stored && row.ordering_key().is_none() && row.order_key.is_none());
         Self {
             id: row.id,
             source: source.into(),
@@ -98,7 +98,7 @@ impl BatchRow {
             own_key: (is_rescued && !is_unordered)
                 .then(|| order_keys::of_message(source, row.message_key.as_deref(), row.unit))
                 .flatten(),
-            may_take_key: row.order_key.is_none() && row.message_key.is_some() && row.has_failed(),
+            may_take_key: row.order_key.is_none() && row.ordering_key().is_some() && row.has_failed(),
             has_failed: row.has_failed(),
             is_unknown: row.has_reason(Reason::Unknown),
             follows_doubt: transitions::follows_doubt(row) && !row.has_reason(Reason::Unknown),

@@ -1,4 +1,4 @@
-//! Paused consumers. Every worker polls this state, so a pause covers all processes and outlasts a restart.
+//! Paused and slowed consumers. Every worker polls the pauses, so one covers all processes. Both states outlast a restart.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,7 @@ use crate::db::{self, ConsumerId, Timed as _, acquire, audit, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::error::storable;
+use handstamp_flow::Build;
 
 /// The reason that the CLI and the console store.
 pub const BY_OPERATOR: &str = "an operator paused it";
@@ -24,7 +25,35 @@ pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<Cons
     Ok(paused.into_iter().map(|(id, reason)| (ConsumerId(id), reason)).collect_map())
 }
 
-/// Pauses a consumer for a reason, or resumes it. Returns `false` if it already was in that state.
+/// Returns the slowed consumers, each with the build that failed.
+pub async fn slowed<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, Build>, Failure> {
+    let slowed: Vec<(i16, i64)> =
+        sql("SELECT id, slowed_build FROM handstamp.consumers WHERE slowed_build IS NOT NULL")
+            .fetch_all(&mut *acquire(pool).await?)
+            .timed::<DB>("reading which consumers are slowed")
+            .await?;
+    Ok(slowed.into_iter().map(|(id, build)| (ConsumerId(id), Build(build))).collect_map())
+}
+
+/// Records that a build's workers have slowed a consumer, or that one of them has succeeded since.
+pub async fn set_slowed<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    build: Build,
+    is_slowed: bool,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql("UPDATE handstamp.consumers SET slowed_build = CASE WHEN $3 THEN $2 END WHERE id = $1 AND ($3 OR slowed_build = $2)")
+        .bind(consumer.0)
+        .bind(build.0)
+        .bind(is_slowed)
+        .execute(transaction.connection())
+        .timed::<DB>("recording that a consumer is slowed")
+        .await?;
+    transaction.commit().await
+}
+
+/// Pauses a consumer for a reason, or resumes it at full speed. Returns `false` if it already was in that state.
 ///
 /// # Errors
 /// `Configuration` if there is no such consumer; `Environment` or `CommitUnknown`.
@@ -37,7 +66,8 @@ pub async fn set<DB: TransactionStore>(
     let connection = transaction.connection();
     let (id, reason) = (db::consumer::find::<DB>(connection, name).await?.id, reason.map(storable));
     let changed = sql("
-        UPDATE handstamp.consumers SET paused = $2 WHERE id = $1 AND (paused IS NULL) <> ($2 IS NULL)")
+        UPDATE handstamp.consumers SET paused = $2, slowed_build = CASE WHEN $2 IS NOT NULL THEN slowed_build END
+        WHERE id = $1 AND CASE WHEN $2 IS NULL THEN paused IS NOT NULL OR slowed_build IS NOT NULL ELSE paused IS NULL END")
     .bind(id.0)
     .bind(reason.as_deref())
     .execute(connection)

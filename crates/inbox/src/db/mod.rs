@@ -14,6 +14,7 @@ pub(crate) mod citus;
 mod citus_refusal;
 pub mod consumer;
 mod dialect;
+pub mod executable;
 pub(crate) mod floors;
 pub mod hints;
 pub mod id_sequences;

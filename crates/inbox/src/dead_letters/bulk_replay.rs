@@ -20,7 +20,7 @@ use crate::waiting::transitions;
 pub async fn request<DB: TransactionStore>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPlan, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let open = replays::candidates::<DB>(connection, ids).await?;
+    let open = replays::candidates::<DB>(connection, ids, replays::FOLLOWERS).await?;
     let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
     if !plan.letters.is_empty() {
         let (taking, keys) = plan.taking(&open, false);

@@ -2,6 +2,7 @@
 
 pub mod bulk_replay;
 pub mod copies;
+pub mod crashes;
 pub mod erasure;
 pub mod failure_jobs;
 pub(crate) mod final_answers;
@@ -10,6 +11,7 @@ pub mod replay_plan;
 pub mod replays;
 pub mod rereads;
 pub mod sequences;
+pub mod unattended;
 
 use sqlx::Pool;
 

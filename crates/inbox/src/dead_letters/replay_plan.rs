@@ -58,6 +58,8 @@ pub struct ReplayPlan {
     pub overtaken: Vec<i64>,
     /// Dead letters that exceed [`ReplayLimits::count`].
     pub over_limit: Vec<i64>,
+    /// Whether more blocked messages may follow `letters` than one command lists.
+    pub has_more: bool,
     /// Why the request would be refused as a whole. Only a preview sets this.
     pub refusal: Option<String>,
 }

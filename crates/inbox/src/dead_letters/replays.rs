@@ -18,8 +18,7 @@ use super::{SELECTION, Selection, final_answers};
 use crate::calls::{self, Verdict};
 use crate::compact::CollectTree as _;
 use crate::db::{
-    ConsumerId, Fragments, Statement, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds,
-    sql,
+    ConsumerId, Fragments, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds, sql,
 };
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
@@ -41,6 +40,15 @@ const CLOSED_BY_RESENDING: [Reason; 10] = [
     Reason::Stuck,
     Reason::Unknown,
 ];
+
+/// How many blocked rows a command reads and rewrites. Closing a row queues the next of its key, so the others follow.
+pub(crate) const FOLLOWERS: i64 = 10_000;
+
+/// Whether the row `d` runs once its predecessor has closed.
+const FOLLOWS: Fragments = &[(
+    "follows",
+    "(d.reason = 'blocked' AND d.replay_at IS NULL AND d.replay_error IS DISTINCT FROM 'stopped by an operator')",
+)];
 
 /// The progress of a replay request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,33 +97,44 @@ pub async fn selected<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
 ) -> Result<Vec<i64>, Failure> {
-    open_ids::<DB>(&mut *acquire(pool).await?, selection).await
+    open_ids::<DB>(&mut *acquire(pool).await?, selection, i64::MAX).await
 }
 
+/// Of the rows that will follow their predecessors, returns only the first `followers`.
 async fn open_ids<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
+    followers: i64,
 ) -> Result<Vec<i64>, Failure> {
+    const OPEN: Fragments = &[(
+        "open",
+        "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+         WHERE {is_selected} AND d.closed_at IS NULL",
+    )];
     sql(expand!(
-        "-- :ids, :consumer, :reason, :topic
-         SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
-         WHERE {is_selected} AND d.closed_at IS NULL ORDER BY d.id",
+        "-- :ids, :consumer, :reason, :topic, :followers
+         {open} AND NOT {follows}
+         UNION ALL SELECT * FROM ({open} AND {follows} ORDER BY d.id + 0 LIMIT :followers) AS first ORDER BY 1",
+        OPEN,
+        FOLLOWS,
         SELECTION
     ))
     .bind_list(&selection.letters)
     .bind(&selection.consumer)
     .bind(&selection.reason)
     .bind(&selection.topic)
+    .bind(followers)
     .fetch_all(connection)
     .timed::<DB>("reading the dead letters")
     .await
 }
 
 /// Returns the open dead letters among `letters`, and all other open ones with the order keys that these have, or take for
-/// a replay.
+/// a replay. Of those that will follow their predecessors, it returns the first `followers`.
 pub(crate) async fn candidates<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
+    followers: i64,
 ) -> Result<Vec<ReplayCandidate>, Failure> {
     const SELECT: Fragments = &[(
         "select_candidates",
@@ -124,6 +143,12 @@ pub(crate) async fn candidates<DB: TransactionStore>(
                 CASE WHEN {may_take_key} THEN message_key END AS untaken_key
          FROM handstamp.dead_letters d",
     )];
+    // Stored messages only keep a key's later dead letters waiting, which their first does too.
+    const OTHERS: &str = "
+        {select_candidates} WHERE consumer = $1 AND closed_at IS NULL AND {has_key} AND NOT {follows} AND reason <> 'stored'
+        UNION ALL
+        SELECT * FROM ({select_candidates} WHERE consumer = $1 AND closed_at IS NULL AND {has_key}
+                       AND ({follows} OR reason = 'stored') ORDER BY id + 0 LIMIT $3) AS first";
     let step = "reading the dead letters";
     let mut open: Vec<ReplayCandidate> =
         sql(expand!("{select_candidates} WHERE id {in $1} AND closed_at IS NULL", SELECT, HOLDS))
@@ -136,19 +161,22 @@ pub(crate) async fn candidates<DB: TransactionStore>(
     let keys: BTreeSet<_> = keys.collect_set();
     for of_consumer in Vec::from_iter(keys).chunk_by(|one, other| one.0 == other.0) {
         let others: Vec<ReplayCandidate> = sql(expand!(
-            "{select_candidates} WHERE consumer = $1 AND closed_at IS NULL
-               AND order_key IN (SELECT decode(unnest($2::text[]), 'hex'))",
+            OTHERS,
             SELECT,
-            HOLDS
+            HOLDS,
+            FOLLOWS,
+            &[("has_key", "order_key IN (SELECT decode(unnest($2::text[]), 'hex'))")]
         ))
         .sqlite(expand!(
-            "{select_candidates} WHERE consumer = $1 AND closed_at IS NULL
-               AND order_key IN (SELECT unhex(value) FROM json_each($2))",
+            OTHERS,
             SELECT,
-            HOLDS
+            HOLDS,
+            FOLLOWS,
+            &[("has_key", "order_key IN (SELECT unhex(value) FROM json_each($2))")]
         ))
         .bind(of_consumer[0].0)
         .bind_list(of_consumer.iter().map(|(_, key)| key.clone()).collect::<Vec<_>>())
+        .bind(followers)
         .fetch_all(connection)
         .timed::<DB>(step)
         .await?;
@@ -159,26 +187,31 @@ pub(crate) async fn candidates<DB: TransactionStore>(
     Ok(open)
 }
 
-/// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
+/// Returns those of `letters` that are scheduled or wait for a deploy, and the dead letters that would be replayed after them in key
+/// order. The first `followers` of a key suffice to stop the rest.
 async fn cancellable<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
+    followers: i64,
 ) -> Result<Vec<i64>, Failure> {
     sql(expand!("
         WITH scheduled AS (
             SELECT id, consumer, CASE WHEN NOT {holds_while_scheduled} THEN order_key END AS order_key FROM handstamp.dead_letters
-            WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NOT NULL
+            WHERE id {in $1} AND closed_at IS NULL AND (replay_at IS NOT NULL OR failed_build IS NOT NULL)
               AND reason NOT IN ('stored', 'early')
         )
         SELECT id FROM scheduled
         UNION
-        SELECT d.id FROM handstamp.dead_letters d
+        SELECT id FROM (
+        SELECT d.id, d.replay_at, row_number() OVER (PARTITION BY d.consumer, d.order_key ORDER BY d.id) AS place
+        FROM handstamp.dead_letters d
         JOIN (SELECT consumer, order_key, min(id) AS id FROM scheduled GROUP BY consumer, order_key) AS head
           ON d.consumer = head.consumer AND d.order_key = head.order_key AND d.id > head.id
         WHERE d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
-          AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))", HOLDS))
+          AND (d.replay_at IS NOT NULL OR {follows})
+        ) AS behind WHERE place <= $2 OR replay_at IS NOT NULL", HOLDS, FOLLOWS))
     .bind_list(letters)
-    .bind(STOPPED)
+    .bind(followers)
     .fetch_all(connection)
     .timed::<DB>("cancelling replays")
     .await
@@ -196,7 +229,7 @@ pub async fn plan<DB: TransactionStore>(
         refusal @ Some(_) => return Ok(ReplayPlan { refusal, ..ReplayPlan::default() }),
         None => {}
     }
-    let (mut plan, _) = planned::<DB>(&mut connection, selection).await?;
+    let (mut plan, _) = planned::<DB>(&mut connection, selection, limits).await?;
     plan.limit(limits.count);
     Ok(plan)
 }
@@ -208,16 +241,22 @@ fn refused(cause: &str) -> Failure {
 async fn planned<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
+    limits: ReplayLimits,
 ) -> Result<(ReplayPlan, Vec<ReplayCandidate>), Failure> {
-    let requested = open_ids::<DB>(connection, selection).await?;
-    let mut open = candidates::<DB>(connection, &requested).await?;
+    // The followers would ignore a rate or a count.
+    let followers = if limits.rate.is_some() || limits.count.is_some() { i64::MAX } else { FOLLOWERS };
+    let requested = open_ids::<DB>(connection, selection, followers).await?;
+    let mut open = candidates::<DB>(connection, &requested, followers).await?;
     if selection.reason.as_deref().is_some_and(|reason| reason != Reason::Resent.as_str()) {
         // A reason says whether an effect may exist, but not whether a failure job has compensated for its absence.
         for letter in &mut open {
             letter.needs_request = false;
         }
     }
-    Ok((ReplayPlan::of(&requested.into_iter().collect(), &open, !selection.letters.is_empty()), open))
+    let plan = ReplayPlan::of(&requested.into_iter().collect(), &open, !selection.letters.is_empty());
+    let has_more = i64::try_from(open.iter().filter(|letter| letter.is_blocked).count())
+        .is_ok_and(|count| count >= followers);
+    Ok((ReplayPlan { has_more, ..plan }, open))
 }
 
 /// Schedules the selected dead letters for replay.
@@ -238,7 +277,7 @@ pub async fn request_limited<DB: TransactionStore>(
 ) -> Result<ReplayPlan, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let (mut plan, open) = planned::<DB>(connection, selection).await?;
+    let (mut plan, open) = planned::<DB>(connection, selection, limits).await?;
     plan.limit(limits.count);
     let (taking, keys) = plan.taking(&open, limits.rate.is_some());
     keys.block::<DB>(connection).await?;
@@ -259,7 +298,7 @@ pub async fn request_limited<DB: TransactionStore>(
     transitions::end_backoffs::<DB>(connection, &plan.letters).await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
-        let mut following = cancellable::<DB>(connection, &plan.letters).await?;
+        let mut following = cancellable::<DB>(connection, &plan.letters, i64::MAX).await?;
         following.retain(|id| plan.letters.binary_search(id).is_err());
         transitions::stop::<DB>(connection, &following).await?;
     }
@@ -282,8 +321,8 @@ pub async fn cancel<DB: TransactionStore>(
 ) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let selected = open_ids::<DB>(connection, selection).await?;
-    let scheduled = cancellable::<DB>(connection, &selected).await?;
+    let selected = open_ids::<DB>(connection, selection, FOLLOWERS).await?;
+    let scheduled = cancellable::<DB>(connection, &selected, FOLLOWERS).await?;
     let cancelled = transitions::stop::<DB>(connection, &scheduled).await?;
     if !cancelled.is_empty() {
         record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
@@ -355,7 +394,7 @@ pub async fn request_applied<DB: TransactionStore>(
         transaction.commit().await?;
         return Ok(0);
     }
-    let mut open = candidates::<DB>(connection, &applied).await?;
+    let mut open = candidates::<DB>(connection, &applied, FOLLOWERS).await?;
     // Closing a duplicate needs no order.
     for letter in open.iter_mut().filter(|letter| letter.takes_key) {
         letter.order_key = None;
@@ -374,27 +413,7 @@ pub async fn count_parked<DB: TransactionStore>(
     let statement = sql("
         SELECT count(*) FROM handstamp.dead_letters
         WHERE consumer {in $1} AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL");
-    count(pool, statement.bind_list(consumers.iter().map(|consumer| consumer.0).collect::<Vec<_>>())).await
-}
-
-/// Counts the `failed` dead letters that have no retry.
-pub async fn count_unretried<DB: TransactionStore>(
-    pool: &Pool<DB>,
-    consumer: ConsumerId,
-) -> Result<i64, Failure> {
-    let statement = sql("
-        SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
-                              WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
-                              ORDER BY parked_at) AS unretried")
-    .sqlite(
-        "SELECT count(*) FROM handstamp.dead_letters
-         WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
-           AND reason <> 'stored' AND event_key IS NOT NULL",
-    );
-    count(pool, statement.bind(consumer.0)).await
-}
-
-async fn count<DB: TransactionStore>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i64, Failure> {
+    let statement = statement.bind_list(consumers.iter().map(|consumer| consumer.0).collect::<Vec<_>>());
     let count = async {
         let mut transaction = begin_reading(pool).await?;
         prepare_search::<DB>(&mut transaction).await?;
@@ -482,7 +501,7 @@ async fn droppable<DB: TransactionStore>(
     selection: &Selection,
     verdict: Option<Verdict>,
 ) -> Result<Vec<i64>, Failure> {
-    let mut ids = open_ids::<DB>(connection, selection).await?;
+    let mut ids = open_ids::<DB>(connection, selection, i64::MAX).await?;
     // After a call that acted, its copies are duplicates.
     if verdict != Some(Verdict::Acted) {
         ids.extend(final_answers::later_copies::<DB>(connection, &ids).await?);
@@ -525,6 +544,20 @@ pub(crate) async fn record<DB: TransactionStore>(
     let Selection { consumer, reason, topic, .. } = selection;
     let details: Value = json!({ "letters": letters, "reason": reason, "topic": topic });
     audit::record::<DB>(connection, action, consumer.as_deref(), &details).await
+}
+
+/// Returns the ids and names of these dead letters' consumers.
+pub async fn consumers_of<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    letters: &[i64],
+) -> Result<Vec<(ConsumerId, String)>, Failure> {
+    let consumers: Vec<(i16, String)> = sql("
+        SELECT id, name FROM handstamp.consumers WHERE id IN (SELECT consumer FROM handstamp.dead_letters WHERE id {in $1})")
+    .bind_list(letters)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await?;
+    Ok(consumers.into_iter().map(|(id, name)| (ConsumerId(id), name)).collect())
 }
 
 /// Returns the replay progress of these dead letters.

@@ -269,6 +269,7 @@ impl Failure {
             retry_after,
             had_no_effect,
             needs_breaker: false,
+            needs_lookup: false,
             reason: None,
             key: None,
         }

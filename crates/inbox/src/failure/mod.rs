@@ -40,6 +40,8 @@ pub struct Failure {
     had_no_effect: bool,
     /// See [`handstamp_flow::CallEnd::needs_breaker`].
     pub(crate) needs_breaker: bool,
+    /// See [`handstamp_flow::CallEnd::needs_lookup`].
+    pub(crate) needs_lookup: bool,
     /// The reason for a dead letter, where the kind does not imply it.
     reason: Option<Reason>,
     /// The key of the message that was being processed, for the log.
@@ -135,6 +137,7 @@ impl Failure {
             retry_after: None,
             had_no_effect: false,
             needs_breaker: false,
+            needs_lookup: false,
             reason: None,
             key: None,
         }
@@ -172,6 +175,7 @@ impl Failure {
             retry_after: None,
             had_no_effect: false,
             needs_breaker: false,
+            needs_lookup: false,
             reason: None,
             key: None,
         }

@@ -2,7 +2,7 @@
 
 use super::submit::NewJob;
 use crate::db::{Session, Syntax, Value, expand};
-use crate::waiting::{DIRECT_SOURCE, NO_UNIT};
+use crate::waiting::{DIRECT_SOURCE, NO_UNIT, order_keys};
 
 /// Inserts a job, unless its consumer is unknown or a row has its digest. With `checks_id`, which needs PostgreSQL, any copy
 /// counts too.
@@ -196,7 +196,17 @@ pub(super) async fn reopen(session: &mut dyn Session, row: i64) -> sqlx::Result<
     const REOPEN: &str = "
         UPDATE handstamp.dead_letters
         SET reason = 'stored', replay_at = {now}, attempts = 0, replays = 0, taken = 0, replay_error = NULL,
-            retrying_since = NULL, gained_order_key = gained_order_key OR closed_at IS NOT NULL, closed_at = NULL, outcome = NULL
-        WHERE id = $1 AND erased_at IS NULL RETURNING ''";
-    session.has_rows(REOPEN, &[Value::Integer(row)]).await
+            retrying_since = NULL, gained_order_key = gained_order_key OR closed_at IS NOT NULL, closed_at = NULL, outcome = NULL,
+            failed_build = NULL
+        WHERE id = $1 AND erased_at IS NULL RETURNING hex(message_key)";
+    // A job that failed for good has given up its place in its key's order.
+    const ORDER: &str = "
+        UPDATE handstamp.dead_letters SET order_key = $2, gained_order_key = true
+        WHERE id = $1 AND order_key IS NULL AND (SELECT orders_jobs FROM handstamp.consumers WHERE id = consumer) RETURNING ''";
+    let Some(key) = session.fetch(REOPEN, &[Value::Integer(row)]).await?.pop() else { return Ok(false) };
+    let key = hex::decode(key).map_err(|error| sqlx::Error::Decode(error.into()))?;
+    if let Some(order_key) = order_keys::of_message(DIRECT_SOURCE, (!key.is_empty()).then_some(&key), None) {
+        session.fetch(ORDER, &[Value::Integer(row), order_key[..].into()]).await?;
+    }
+    Ok(true)
 }

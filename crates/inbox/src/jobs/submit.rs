@@ -50,7 +50,11 @@ impl NewJob {
         let mut job = Self {
             digest: digest(&message, Some(&event_key)),
             headers: [message.headers().as_encoded(), job.headers.as_encoded()].concat(),
-            order_key: order_keys::of_message(DIRECT_SOURCE, job.key.as_deref(), None),
+            order_key: order_keys::of_message(
+                DIRECT_SOURCE,
+                job.key.as_deref().filter(|key| !key.is_empty()),
+                None,
+            ),
             key_hash: job.key.as_deref().map_or(-1, key_hash),
             key: job.key,
             event_key,

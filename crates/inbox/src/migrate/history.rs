@@ -100,6 +100,8 @@ macro_rules! include_migrations {
             "0080_server_runs"
             "0081_final_answers"
             "0082_repeated_jobs"
+            "0083_builds"
+            "0084_slowdowns"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

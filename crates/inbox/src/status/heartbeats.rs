@@ -1,4 +1,4 @@
-//! The status that workers report through the database. It decides only whether a worker joins a group.
+//! The status that workers report through the database. It decides whether a worker joins a group, and when a deploy has ended.
 
 use std::collections::BTreeMap;
 use std::ops::Add;
@@ -15,6 +15,7 @@ use crate::db::consumer::HEARTBEAT_TIMEOUT;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, SharedConnection, TransactionStore};
+use handstamp_flow::Build;
 
 /// How many seconds of message counts are kept: a day, and a margin for the console's longest chart interval.
 const ACTIVITY_RETENTION: i64 = 25 * 3_600;
@@ -53,6 +54,9 @@ pub struct WorkerStatus {
     /// Its handler's `when` filter, only for comparison with other workers'. `None` unless a worker runs the handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
+    /// Its executable's hash, once a dead letter waits for another build.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build: Option<i64>,
     /// Whether the report is about webhooks or `apply`, and not from a worker. It exists only while they fail.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub direct: bool,
@@ -297,6 +301,16 @@ pub async fn prune<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) 
 /// Returns the workers' recent heartbeats, and each consumer's last one however old it is. The newest come first.
 pub async fn latest<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
     read(pool, false).await
+}
+
+/// Returns the build of each running worker of a consumer, if it has reported one.
+pub async fn builds<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<Vec<Option<Build>>, Failure> {
+    let running =
+        latest(pool).await?.into_iter().filter(|worker| worker.consumer == consumer && worker.is_live());
+    Ok(running.map(|worker| worker.status.build.map(Build)).collect())
 }
 
 /// Returns the current reports of failing webhooks and `apply` calls.

@@ -7,6 +7,7 @@ use sqlx::Pool;
 use super::StatusStore;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
 use crate::dead_letters::replay_plan::needs_request;
+use crate::dead_letters::unattended;
 use crate::failure::{Failure, Reason};
 use crate::keys::ProcessedAt;
 use crate::transaction::HOUSEKEEPING;
@@ -49,6 +50,8 @@ pub struct ConsumerStats {
     pub blocked_messages: u64,
     /// The most that one dead letter blocks, and its id.
     pub worst_blocker: Option<(u64, i64)>,
+    /// The oldest dead letter that holds a key, and that no retry will release.
+    pub holder: Option<i64>,
 }
 
 /// One consumer's key count.
@@ -147,6 +150,10 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
         let stats = consumers.entry(ConsumerId(consumer)).or_default();
         stats.blocked_messages += behind.unsigned_abs();
         stats.worst_blocker = stats.worst_blocker.max(Some((behind.unsigned_abs(), id)));
+    }
+    drop(connection);
+    for (consumer, stats) in consumers.iter_mut().filter(|(_, stats)| !stats.letters.is_empty()) {
+        stats.holder = unattended::count(pool, *consumer).await?.holder;
     }
     Ok(InboxStats { counted, consumers })
 }

@@ -37,7 +37,7 @@ pub(super) async fn withdraw(
     }
     let select = expand!(
         "SELECT json_array(id, consumer, hex(order_key), hex(substr(headers, 13, 4100))) FROM {jobs}
-         WHERE replay_at IS NOT NULL AND taken = 0 AND failure_job IS NULL
+         WHERE (replay_at IS NOT NULL OR failed_build IS NOT NULL) AND taken = 0 AND failure_job IS NULL
            AND NOT ($3 AND substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565})",
         &[("jobs", JOBS_ON_SQLITE)]
     );

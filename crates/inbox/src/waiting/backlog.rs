@@ -24,8 +24,10 @@ pub struct WaitingMessages {
     pub gap_age: Option<i64>,
     /// The oldest dead letter that blocks any of them.
     pub blocker: Option<i64>,
-    /// Whether a broker's messages alone are enough to obstruct the consumer.
+    /// Whether a broker's messages that wait for a retry are alone enough to obstruct the consumer.
     pub is_broker_obstructed: bool,
+    /// Whether any of the obstructed messages has no message key, and so waits for an unrelated one.
+    pub is_keyless_obstructed: bool,
 }
 
 impl FromRow for WaitingMessages {
@@ -49,6 +51,7 @@ impl FromRow for WaitingMessages {
             gap_age: row.get("gap_age")?,
             blocker: row.get("blocker")?,
             is_broker_obstructed: count("obstructed_from_brokers")? >= MIN_OBSTRUCTED,
+            is_keyless_obstructed: count("obstructed_without_key")? > 0,
         })
     }
 }
@@ -65,7 +68,8 @@ pub async fn sample<DB: TransactionStore>(
 const SAMPLE: Fragments = &[
     (
         "columns",
-        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit, source",
+        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit, source,
+         coalesce(length(message_key), 0) = 0 AS is_keyless",
     ),
     ("first_id", "first_id"),
 ];
@@ -101,7 +105,9 @@ async fn read<DB: TransactionStore>(
             SELECT *, max(found) OVER by_key AS first_id,
                    max((SELECT CASE WHEN ({is_due} OR {is_taken})
                                          AND (d.reason = 'blocked' OR d.reason = 'stored' AND d.attempts = 0) THEN 1 ELSE 0 END
-                        FROM handstamp.dead_letters d WHERE d.id = found)) OVER by_key = 1 AS is_flowing
+                        FROM handstamp.dead_letters d WHERE d.id = found)) OVER by_key = 1 AS is_flowing,
+                   max((SELECT CASE WHEN d.replay_at IS NULL THEN 0 ELSE 1 END
+                        FROM handstamp.dead_letters d WHERE d.id = found)) OVER by_key = 1 AS is_attended
             FROM looked_up WINDOW by_key AS (PARTITION BY order_key)
         ), held AS MATERIALIZED (
             SELECT *, {may_run} AS may_run, {is_taken} AS is_taken,
@@ -112,7 +118,8 @@ async fn read<DB: TransactionStore>(
                count(*) FILTER (WHERE is_obstructed) AS obstructed,
                (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET :tolerated)
                    AS obstructed_within,
-               count(*) FILTER (WHERE is_obstructed AND coalesce(source, '') <> 'apply') AS obstructed_from_brokers,
+               count(*) FILTER (WHERE is_obstructed AND is_attended AND coalesce(source, '') <> 'apply') AS obstructed_from_brokers,
+               count(*) FILTER (WHERE is_obstructed AND is_keyless AND reason = 'blocked') AS obstructed_without_key,
                (SELECT min(k.first_id) FROM (SELECT DISTINCT first_id FROM held WHERE is_obstructed) AS k
                 WHERE {blocks k.first_id}) AS blocker,
                count(*) FILTER (WHERE reason = 'blocked' AND is_flowing) AS draining,

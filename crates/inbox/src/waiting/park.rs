@@ -11,6 +11,7 @@ use crate::failure::Reason;
 use crate::transaction::TransactionStore;
 use handstamp_core::message::Message;
 use handstamp_core::partition::TrackedPartition;
+use handstamp_flow::Build;
 
 /// How much of a stored digest always comes from its message.
 pub(crate) const PREFIX_BYTES: usize = 16;
@@ -42,6 +43,8 @@ pub struct NewRow<'a> {
     pub unit: i32,
     /// The delay of its first automatic retry, if it gets one.
     pub retry_in: Option<Duration>,
+    /// The build that cannot apply it, if another is to try.
+    pub failed_build: Option<Build>,
 }
 
 impl NewRow<'_> {
@@ -52,7 +55,10 @@ impl NewRow<'_> {
 
     /// Returns the key hash of a stored message whose key orders nothing.
     pub(crate) fn key_hash(&self) -> Option<i32> {
-        self.message.key().filter(|_| self.reason == Reason::Stored && self.order_key.is_none()).map(key_hash)
+        self.message
+            .ordering_key()
+            .filter(|_| self.reason == Reason::Stored && self.order_key.is_none())
+            .map(key_hash)
     }
 
     /// Returns whether it starts a schedule of retries.

@@ -28,7 +28,7 @@ pub(crate) const ROW: Fragments = &[
               {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
               {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
               {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
               d.timer_name IS NOT NULL AS is_named,
               CASE WHEN {is_job} THEN {row_state} END AS job_state
        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
@@ -106,6 +106,8 @@ pub struct WaitingRow {
     pub failure_job: Option<String>,
     /// Its state, if it was submitted as a job.
     pub job_state: Option<JobState>,
+    /// Whether another build is to try it.
+    pub awaits_deploy: bool,
     /// Whether it is the job of a named timer.
     is_named: bool,
 }
@@ -145,6 +147,11 @@ impl WaitingRow {
     pub fn job_id(&self) -> Option<&str> {
         let id = self.headers.get_all(handstamp_core::record::EVENT_ID).flatten().next()?;
         str::from_utf8(id).ok().filter(|_| self.began_as_job())
+    }
+
+    /// Returns its message key, unless that is empty.
+    pub(crate) fn ordering_key(&self) -> Option<&[u8]> {
+        self.message_key.as_deref().filter(|key| !key.is_empty())
     }
 
     /// Returns its topic or queue, or [`DIRECT_SOURCE`](super::DIRECT_SOURCE).
@@ -279,6 +286,7 @@ impl FromRow for WaitingRow {
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
             failure_job: row.get("failure_job")?,
+            awaits_deploy: row.get("awaits_deploy")?,
             is_named: row.get("is_named")?,
             job_state: row
                 .get::<Option<String>>("job_state")?

@@ -223,7 +223,7 @@ pub enum Problem {
         /// Its most recent error.
         error: String,
     },
-    /// An operator or the park limit has paused a consumer, until `handstamp consumers resume`.
+    /// An operator has paused a consumer, or its calls could not be recorded. That lasts until `handstamp consumers resume`.
     Paused {
         /// The consumer.
         consumer: &'static str,
@@ -369,6 +369,13 @@ pub enum Warning {
     },
     /// Jobs or messages wait behind a dead letter with their key.
     Blocked {
+        /// The consumer.
+        consumer: &'static str,
+        /// The id of the oldest such dead letter.
+        letter: i64,
+    },
+    /// A dead letter holds its key, and no retry will release it. It needs a deploy or an operator.
+    HeldKey {
         /// The consumer.
         consumer: &'static str,
         /// The id of the oldest such dead letter.
@@ -521,6 +528,10 @@ impl fmt::Display for Warning {
             Self::Blocked { consumer, letter } => write!(
                 f,
                 "a dead letter of consumer {consumer} blocks later jobs or messages; see `handstamp dlq show {letter}`"
+            ),
+            Self::HeldKey { consumer, letter } => write!(
+                f,
+                "a key of consumer {consumer} is held until a deploy or an operator releases it; see `handstamp dlq show {letter}`"
             ),
             Self::UnmatchedPattern { pattern, .. } => {
                 write!(f, "no topic matches `{pattern}`; watching for new topics")

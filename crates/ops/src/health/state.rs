@@ -39,6 +39,7 @@ pub struct State {
     /// What the outcomes of calls, acknowledgements and waiting messages show.
     outcome_problems: Vec<Problem>,
     outcome_warnings: Vec<Warning>,
+    pub(crate) held_keys: Vec<Warning>,
     pub(crate) overdue_timers: Option<Warning>,
     pub(crate) unattended: Vec<Warning>,
     /// Each group's [`Warning::UnreadPartitions`].
@@ -376,7 +377,8 @@ impl State {
             self.handler_errors.iter().filter(|(consumer, _)| self.open_circuits.contains_key(*consumer));
         let warnings = warnings
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
-        let warnings = warnings.chain(self.outbox_warnings.iter().chain(&self.outcome_warnings).cloned());
+        let warnings = warnings
+            .chain(self.outbox_warnings.iter().chain(&self.outcome_warnings).chain(&self.held_keys).cloned());
         let warnings = warnings.chain(self.overdue_timers.clone()).chain(self.unattended.clone());
         let warnings =
             warnings.chain(self.unread.values().flatten().chain(&self.unmatched_patterns).cloned());

@@ -16,7 +16,7 @@ use crate::maintenance::heartbeat_written;
 use crate::report::{PRUNE_INTERVAL, Reporters};
 use handstamp_core::error::BoxError;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::db::audit;
+use handstamp_inbox::db::{audit, executable};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::status::Caveat;
 use handstamp_inbox::status::heartbeats::{self, AssignedPartition, WorkerStatus};
@@ -84,6 +84,7 @@ impl<DB: Store> Heartbeat<DB> {
                         host: self.host.clone(),
                         caveats: self.caveats.get(scope.name).cloned().unwrap_or_default(),
                         filter: self.filters.get(scope.name).map(truncate),
+                        build: executable::known().map(|build| build.0),
                         sequence,
                         caught_up: self.lost_commits.caught_up(scope.id),
                         ..status(scope)
@@ -183,6 +184,7 @@ impl ConsumerScope {
                     | Warning::Failing { .. }
                     | Warning::SequenceGap { .. }
                     | Warning::Blocked { .. }
+                    | Warning::HeldKey { .. }
                     | Warning::TimersOverdue { .. }
                     | Warning::NoWorker { .. }
             )

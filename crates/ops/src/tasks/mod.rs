@@ -10,6 +10,7 @@ pub mod outcomes;
 pub mod pauses;
 pub mod poller;
 pub mod schedules;
+pub mod slowdowns;
 pub mod sweeper;
 pub mod timers;
 pub mod unattended;

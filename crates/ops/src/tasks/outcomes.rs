@@ -189,6 +189,10 @@ impl ConsumerWatch {
             consumer: self.name,
             reason: match fault {
                 BacklogFault::Stalled => "messages are due, but none finishes; look for a call that hangs",
+                BacklogFault::Obstructed if sample.is_keyless_obstructed => {
+                    "messages without a key wait behind a failed one, because their source keeps them in order; give them \
+                     message keys or set `order = none`, and see `handstamp dlq list`"
+                }
                 BacklogFault::Obstructed => {
                     "new messages only queue up behind failed ones, or postponed ones; see `handstamp dlq list`"
                 }

@@ -51,15 +51,6 @@ impl Pauses {
         self.0.borrow().contains_key(consumer)
     }
 
-    /// Pauses a consumer that has reached its park limit.
-    pub fn park_limit_reached(&self, consumer: &'static str, limit: u32) {
-        let reason = format!(
-            "it parked {limit} of at most {} messages; `handstamp dlq list {consumer}` shows why",
-            limit.saturating_mul(2)
-        );
-        self.pause(consumer, reason);
-    }
-
     /// Pauses a consumer, here at once and then on every worker.
     pub fn pause(&self, consumer: &'static str, reason: String) {
         self.0.send_modify(|paused| {

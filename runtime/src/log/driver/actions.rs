@@ -71,12 +71,8 @@ impl<DB: Store> Driver<DB> {
             Action::RetryParked { tp } => {
                 spawn_boxed(self.runner(tp).retry_parked());
             }
-            Action::ParkLimitReached { tp } => {
-                let consumer = self.handlers.consumer(tp.topic);
-                self.pauses.park_limit_reached(
-                    consumer.name(),
-                    consumer.options().failures.park_limit.unwrap_or_default(),
-                );
+            Action::Slowed { topic, is_slowed } => {
+                self.context.slowdowns.set(self.handlers.consumer(topic).name(), is_slowed);
             }
             Action::BatchMode { topic, mode } => self.reporter.batch_mode(topic, mode),
             Action::Released { tps } => self.drained.extend(tps),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{Driver, Membership};
 use handstamp_flow::truncation::Anchor;
-use handstamp_flow::{Epoch, Event, NextOffset, Offset, Order, OrderKey, TopicPartition};
+use handstamp_flow::{Epoch, Event, NextOffset, Offset, OrderKey, TopicPartition};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::compact::CollectTree as _;
 use handstamp_kafka::{Fetched, Input};
@@ -85,13 +85,11 @@ impl<DB: Store> Driver<DB> {
             self.rows.raise_anchor(last.tp, last.epoch, |_| Some(anchor));
         }
         let now = self.now();
-        let orders_by_key =
-            |tp: TopicPartition| self.handlers.consumer(tp.topic).spec().options.order == Order::Key;
         let events = records.into_iter().map(|record| Event::Record {
             tp: record.tp,
             epoch: record.epoch,
             offset: Offset(record.offset),
-            key: record.message.key().filter(|_| orders_by_key(record.tp)).map(order_key),
+            key: record.message.ordering_key().map(order_key),
             bytes: record.message.expanded_size() + BOOKKEEPING,
             handle: record.message,
         });

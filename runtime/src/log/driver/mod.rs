@@ -33,7 +33,7 @@ use handstamp_flow::{
 };
 use handstamp_inbox::api::Store;
 use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
-use handstamp_ops::tasks::pauses::{Paused, Pauses};
+use handstamp_ops::tasks::pauses::Paused;
 
 /// How long to wait for the first assignment before logging an explanation.
 const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(3);
@@ -70,7 +70,6 @@ pub(super) struct Driver<DB: Store> {
     own_slot: Arc<Semaphore>,
     broker: Broker,
     inputs: mpsc::Receiver<Input>,
-    pauses: Pauses,
     resolver: Arc<StartResolver<DB>>,
     completions: mpsc::UnboundedReceiver<Completion>,
     completion_sender: mpsc::UnboundedSender<Completion>,
@@ -122,7 +121,6 @@ impl<DB: Store> Driver<DB> {
             own_slot: Arc::new(Semaphore::new(1)),
             broker,
             inputs,
-            pauses: context.pauses.clone(),
             resolver,
             completions,
             completion_sender,
@@ -152,7 +150,8 @@ impl<DB: Store> Driver<DB> {
         inspection.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.seek_admission();
         let mut explain = self.clock_origin + JOIN_NOTICE_DELAY;
-        let (mut completions, mut paused) = (Vec::new(), self.pauses.subscribe());
+        let mut completions = Vec::new();
+        let (mut paused, mut slowed) = (self.context.pauses.subscribe(), self.context.slowdowns.subscribe());
         while !self.shutdown.is_finished() {
             let wake = self.scheduler.next_wakeup().map(|at| self.clock_origin + Duration::from_millis(at.0));
             tokio::select! {
@@ -174,6 +173,12 @@ impl<DB: Store> Driver<DB> {
                 Ok(()) = paused.changed() => {
                     let paused = paused.borrow_and_update().clone();
                     self.pause_handlers(&paused);
+                }
+                Ok(()) = slowed.changed() => {
+                    for (topic, name) in (0..).zip(self.handlers.names()) {
+                        let is_slowed = slowed.borrow().contains(name);
+                        self.step(Event::Slowed { topic, is_slowed });
+                    }
                 }
                 _ = inspection.tick() => self.inspect(),
                 () = tokio::time::sleep_until(explain), if self.membership != Membership::Joined => {

@@ -73,6 +73,9 @@ impl<DB: Store> WaitingFeed<DB> {
             let mut dispatcher = self.dispatcher();
             dispatcher.set_backoff(backoff);
             dispatcher.suspect(runner.waiting.suspects.swap(0, Ordering::Relaxed));
+            if runner.waiting.has_applied.swap(false, Ordering::Relaxed) {
+                dispatcher.applied_elsewhere();
+            }
             dispatcher.begin(self.now())
         };
         // Returns the lease to the dispatcher, even if this future is dropped.
@@ -100,10 +103,7 @@ impl<DB: Store> WaitingFeed<DB> {
             let arrival = Arrival {
                 unit,
                 group,
-                key: message
-                    .key()
-                    .filter(|_| !self.shares_slots || row.is_job())
-                    .map(|key| OrderKey(self.hasher.hash_one(key))),
+                key: message.ordering_key().map(|key| OrderKey(self.hasher.hash_one(key))),
                 bytes: message.expanded_size(),
                 ..self.dispatcher().arrival(row.as_leased())
             };

@@ -156,7 +156,7 @@ impl<DB: Store> WaitingFeed<DB> {
     /// Handles a message's failed attempt, after which the scheduler defers or parks it.
     fn failed(&self, lease: &Lease, end: &mut BatchEnd) {
         lease.end_chain();
-        if self.dispatcher().failed(lease.waiting.row.as_leased(), end.outcome, &mut end.report) {
+        if self.dispatcher().failed(self.now(), lease.waiting.row.as_leased(), end.outcome, &mut end.report) {
             self.shared.changed.notify_one();
         }
     }

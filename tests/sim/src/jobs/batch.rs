@@ -60,7 +60,7 @@ impl Process {
             env.calls.ended(env.now, &row);
             self.follow_request(env, batch, &row, PermitStep::Missed);
         } else if history.evaluate(env.scenario.on_unknown, false) == CallDecision::Park {
-            self.fail(&batch, &row, Some(ParkCause::Unknown), false);
+            self.fail(env.now, &batch, &row, Some(ParkCause::Unknown), false);
         } else {
             if options.is_external {
                 self.harm.may_start(env.now, &row)?;
@@ -106,13 +106,13 @@ impl Process {
         match fault {
             Fault::Outage => {
                 self.harm.failed(env.now, row.is_retry())?;
-                self.fail(batch, row, None, false);
+                self.fail(env.now, batch, row, None, false);
             }
-            Fault::Rejections => self.fail(batch, row, Some(ParkCause::Other), false),
+            Fault::Rejections => self.fail(env.now, batch, row, Some(ParkCause::Other), false),
             Fault::Writes => {
                 self.harm.unrecorded(&env.scenario, row)?;
                 let parks = !env.scenario.on_unknown.retries_failed_writes();
-                self.fail(batch, row, parks.then_some(ParkCause::Unknown), true);
+                self.fail(env.now, batch, row, parks.then_some(ParkCause::Unknown), true);
             }
             _ => {
                 env.table.close(row.id);
@@ -133,12 +133,19 @@ impl Process {
         Ok(())
     }
 
-    fn fail(&mut self, batch: &QueueBatch, row: &Row, rejection: Option<ParkCause>, is_data_error: bool) {
+    fn fail(
+        &mut self,
+        now: u64,
+        batch: &QueueBatch,
+        row: &Row,
+        rejection: Option<ParkCause>,
+        is_data_error: bool,
+    ) {
         let job = self.job(batch);
         (job.successor, job.rejection) = (None, rejection);
         let outcome = if rejection.is_some() { Outcome::Rejected } else { Outcome::Failed };
         let mut report = BatchReport { in_handler: true, is_data_error, ..BatchReport::default() };
-        self.dispatcher.failed(row.as_leased(), outcome, &mut report);
+        self.dispatcher.failed(Millis(now), row.as_leased(), outcome, &mut report);
         self.finish(batch, outcome, report);
     }
 

@@ -274,7 +274,7 @@ impl Process {
             QueueAction::Open => self.events.push_back(QueueEvent::Opened(Some(HoldLimits::default()))),
             QueueAction::Stop(..) => self.stop(env.now),
             QueueAction::CancelBatches => self.phase = ShutdownPhase::Cancelled,
-            QueueAction::ParkLimitReached | QueueAction::RetryParked => {}
+            QueueAction::Slowed(_) | QueueAction::RetryParked => {}
             other => unreachable!("nothing here causes {other:?}"),
         }
         Ok(())

@@ -53,7 +53,7 @@ pub(super) struct Scenario {
     /// Whether the processes race for each permit. Otherwise a rate limit only makes a few jobs miss theirs.
     pub(super) is_paced: bool,
     pub(super) fault: Fault,
-    /// At its end, an operator resumes the consumer, and restarts the processes that its park limit has stopped.
+    /// At its end, an operator resumes the consumer.
     pub(super) fault_time: Range<u64>,
 }
 
@@ -86,6 +86,7 @@ impl Scenario {
                 },
                 park_limit: Some(PARK_LIMIT),
                 circuit_breaker: true,
+                retries_parked: true,
                 is_leased: true,
                 drain: Millis(10_000),
                 seed: random.next(),

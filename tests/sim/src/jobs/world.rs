@@ -111,7 +111,7 @@ impl JobWorld {
             Operation::Shutdown => self.processes[index].stop(self.env.now),
             Operation::Resume => {
                 for process in &mut self.processes {
-                    process.events.push_back(QueueEvent::Paused(false));
+                    process.events.extend([QueueEvent::Paused(false), QueueEvent::Slowed(false)]);
                 }
             }
         }

@@ -289,11 +289,16 @@ impl Driver {
                 self.prefetch = Some(messages);
             }
             QueueAction::Pause => self.is_paused = true,
-            QueueAction::ParkLimitReached => {
+            // An operator pauses the consumer to look at it, and then resumes it.
+            QueueAction::Slowed(true) => {
                 self.reply(env, Input::Event(QueueEvent::Paused(true)));
                 self.send(env, UNTIL_RESUMED, Input::Event(QueueEvent::Paused(false)));
+                self.send(env, UNTIL_RESUMED, Input::Event(QueueEvent::Slowed(false)));
             }
-            QueueAction::BatchMode(_) | QueueAction::Circuit { .. } | QueueAction::RetryParked => {}
+            QueueAction::Slowed(false)
+            | QueueAction::BatchMode(_)
+            | QueueAction::Circuit { .. }
+            | QueueAction::RetryParked => {}
         }
         Ok(())
     }

@@ -107,6 +107,7 @@ impl Scenario {
             },
             park_limit: (faults == All && random.chance(200)).then_some(2),
             circuit_breaker: !blocks && random.chance(700),
+            retries_parked: true,
             refill_at: if is_broker { usize::MAX } else { 2 },
             is_leased: !is_broker,
             drain: Millis(random.pick(&[1_000, 20_000])),

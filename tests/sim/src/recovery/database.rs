@@ -1,9 +1,9 @@
 //! The open dead letters, and the application's tables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use handstamp_flow::waiting::{Candidate, DuePosition, KeyShare, Page, Scan, ShareKey, ShareRows};
-use handstamp_flow::{Millis, RetrySchedule};
+use handstamp_flow::{Build, Millis, Prospect, RetrySchedule};
 
 use super::handlers::Handlers;
 use super::scenario::{MessageId, Scenario};
@@ -31,12 +31,24 @@ pub(super) struct Letter {
     pub(super) failed_at: Option<u64>,
     pub(super) due: u64,
     pub(super) leased_by: Option<u32>,
+    /// The build that cannot read it.
+    pub(super) failed_build: Option<Build>,
+}
+
+impl Letter {
+    fn due(&self, id: MessageId, now: u64, is_retry: bool) -> Option<DuePosition> {
+        let is_due = self.leased_by.is_none() && self.due <= now && self.failed_at.is_some() == is_retry;
+        is_due.then(|| DuePosition { micros: micros(self.due), id })
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Database {
     pub(super) letters: BTreeMap<MessageId, Letter>,
     pub(super) handlers: Handlers,
+    /// The messages whose call may have acted.
+    pub(super) in_doubt: BTreeSet<MessageId>,
+    pub(super) slowed_build: Option<Build>,
 }
 
 impl Database {
@@ -73,13 +85,43 @@ impl Database {
         }
     }
 
+    /// Parks a message without a retry. One that holds nothing and cannot apply is left to a person.
+    pub(super) fn refuse(
+        &mut self,
+        scenario: &Scenario,
+        now: u64,
+        id: MessageId,
+        prospect: Prospect,
+        build: Build,
+    ) {
+        let rule = scenario.hold_rule();
+        if prospect == Prospect::Hopeless && !rule.holds(prospect) {
+            self.handlers.unapplied.remove(&id);
+            self.letters.remove(&id);
+        } else {
+            let letter = self.letters.entry(id).or_default();
+            let failed_build = rule.awaits_deploy(prospect).then_some(build);
+            *letter = Letter {
+                failures: letter.failures + 1,
+                failed_at: Some(now),
+                due: u64::MAX,
+                failed_build,
+                ..*letter
+            };
+        }
+    }
+
+    /// Schedules the dead letters of the builds that no longer run.
+    pub(super) fn release(&mut self, now: u64, fleet: &[Option<Build>]) {
+        let is_replaced =
+            |letter: &&mut Letter| letter.failed_build.is_some_and(|build| build.is_replaced(fleet));
+        self.letters.values_mut().filter(is_replaced).for_each(|letter| letter.due = letter.due.min(now));
+    }
+
     /// Returns the due dead letters that were tried before, or those that were not, in the order of their due times.
     fn due(&self, now: u64, is_retry: bool) -> Vec<DuePosition> {
-        let due = self.letters.iter().filter(|(_, letter)| {
-            letter.leased_by.is_none() && letter.due <= now && letter.failed_at.is_some() == is_retry
-        });
         let mut due: Vec<_> =
-            due.map(|(id, letter)| DuePosition { micros: micros(letter.due), id: *id }).collect();
+            self.letters.iter().filter_map(|(id, letter)| letter.due(*id, now, is_retry)).collect();
         due.sort_unstable();
         due
     }
@@ -87,6 +129,12 @@ impl Database {
     pub(super) fn scan(&self, scenario: &Scenario, now: u64, scan: Scan) -> Page {
         let mut rows = self.due(now, scan.is_retry);
         rows.retain(|row| *row > scan.after);
+        // An incident leaves hundreds of rows blocked for hours.
+        if scenario.incident.is_some() && scenario.holds_keys() {
+            let mut keys = BTreeSet::new();
+            let firsts: Vec<_> = self.letters.keys().filter(|id| keys.insert(scenario.key(**id))).collect();
+            rows.retain(|row| firsts.binary_search(&&row.id).is_ok());
+        }
         let before = |row: &DuePosition| (DuePosition { id: -1, ..*row }, share_key(scenario, row.id));
         Page {
             keys: rows.iter().map(before).collect(),
@@ -98,16 +146,17 @@ impl Database {
 
     /// Returns the dead letters that a share may lease.
     pub(super) fn share(&self, scenario: &Scenario, now: u64, share: &KeyShare) -> ShareRows {
-        let mut rows = self.due(now, share.is_retry);
-        rows.retain(|row| share_key(scenario, row.id) == share.key);
-        let is_busy = if let ShareKey::Ordered(_) = share.key {
-            let first = self.letters.iter().find(|(id, _)| share_key(scenario, **id) == share.key);
-            rows.retain(|row| first.is_some_and(|(id, _)| *id == row.id));
-            !rows.is_empty() || first.is_some_and(|(_, letter)| letter.leased_by.is_some())
+        let (rows, is_busy) = if let ShareKey::Ordered(key) = &share.key {
+            let key = u32::from_be_bytes(key[..].try_into().expect("it is a message's key"));
+            let first = self.letters.iter().find(|(id, _)| scenario.key(**id) == key);
+            let rows = Vec::from_iter(first.and_then(|(id, letter)| letter.due(*id, now, share.is_retry)));
+            let is_busy = !rows.is_empty() || first.is_some_and(|(_, letter)| letter.leased_by.is_some());
+            (rows, is_busy)
         } else {
-            rows.retain(|row| *row > share.after);
+            let mut rows = self.due(now, share.is_retry);
+            rows.retain(|row| share_key(scenario, row.id) == share.key && *row > share.after);
             rows.truncate(share.limit);
-            false
+            (rows, false)
         };
         ShareRows {
             candidates: rows.into_iter().map(|position| Candidate { position, bytes: 0 }).collect(),

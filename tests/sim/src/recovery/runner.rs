@@ -1,9 +1,10 @@
 //! Runs a batch as the runtime does, and reports its result.
 
 use handstamp_flow::waiting::unit_backoff;
-use handstamp_flow::{BatchId, BatchReport, Millis, Outcome, TransactionTask};
+use handstamp_flow::{BatchId, BatchReport, Build, Millis, Outcome, Prospect, TransactionTask};
 
 use super::database::Database;
+use super::incident::{Harm, Incident};
 use super::scenario::{MessageId, Scenario};
 use super::transaction::{Ending, Transaction};
 use crate::check::Checked;
@@ -15,12 +16,25 @@ pub(super) struct Environment {
     pub(super) database: Database,
     pub(super) now: u64,
     pub(super) report: Report,
+    pub(super) harm: Harm,
+}
+
+impl Environment {
+    /// Returns what can become of a message that is parked without a call. Nothing waits for an operator's lookup here.
+    pub(super) fn refusal(&self, id: MessageId, build: Build) -> Option<Prospect> {
+        self.scenario.refusal(id, build).or(self
+            .database
+            .in_doubt
+            .contains(&id)
+            .then_some(Prospect::Hopeless))
+    }
 }
 
 /// A batch that a scheduler has started.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) worker: u32,
+    pub(super) build: Build,
     pub(super) id: BatchId,
     pub(super) is_waiting: bool,
     pub(super) task: TransactionTask,
@@ -40,9 +54,12 @@ impl Run {
             |id: &MessageId| (*id, env.database.letters.get(id).copied().filter(|_| request.is_waiting));
         let transaction = match request.task {
             TransactionTask::Park => Transaction::statement(env.now),
-            TransactionTask::Apply => {
-                Transaction::new(env, request.is_waiting, request.messages.iter().map(row).collect())
-            }
+            TransactionTask::Apply => Transaction::new(
+                env,
+                request.build,
+                request.is_waiting,
+                request.messages.iter().map(row).collect(),
+            ),
         };
         Self { request, transaction }
     }
@@ -58,8 +75,20 @@ impl Run {
     pub(super) fn end(&mut self, env: &mut Environment) -> Checked<(Outcome, BatchReport)> {
         let (first, report) = (self.request.messages[0], BatchReport::default());
         if self.request.task == TransactionTask::Park {
-            env.database.park(env.now, first);
-            return Ok((Outcome::Done, BatchReport { parked: 1, scheduled: 1, ..report }));
+            let Request { build, is_waiting, .. } = self.request;
+            let refusal = env.refusal(first, build);
+            env.harm.parked += u64::from(!is_waiting);
+            env.harm.futile +=
+                u64::from(env.database.letters.get(&first).is_some_and(|it| it.failed_build == Some(build)));
+            match refusal {
+                Some(prospect) => env.database.refuse(&env.scenario, env.now, first, prospect, build),
+                None => env.database.park(env.now, first),
+            }
+            let parked = usize::from(!env.database.in_doubt.contains(&first));
+            return Ok((
+                Outcome::Done,
+                BatchReport { parked, scheduled: refusal.is_none().into(), ..report },
+            ));
         }
         Ok(match self.transaction.end(env)? {
             Ending::Committed { applied, blocked } => {
@@ -72,12 +101,17 @@ impl Run {
                 {
                     env.database.back_off_unit(&env.scenario, first, env.now + backoff.0);
                 }
-                let retry_after = env.scenario.retry_after;
+                env.harm.calls += 1;
+                let needs_lookup = matches!(env.scenario.incident, Some(Incident::Unanswered(_)));
+                env.database.in_doubt.extend(needs_lookup.then_some(self.request.messages[index]));
+                let (retry_after, report) =
+                    (env.scenario.retry_after, BatchReport { needs_lookup, ..report });
                 (
                     Outcome::Failed,
                     BatchReport { in_handler: true, culprit: Some(index), retry_after, ..report },
                 )
             }
+            Ending::Refused(index) => (Outcome::Rejected, BatchReport { culprit: Some(index), ..report }),
             Ending::Busy => {
                 (Outcome::Cancelled, BatchReport { culprit: Some(0), is_behind_stored: true, ..report })
             }

@@ -2,13 +2,16 @@
 
 use std::ops::Range;
 
-use handstamp_flow::{HoldRule, Millis, Order, Prospect, SourceOrder};
+use handstamp_flow::{Build, HoldRule, Millis, Order, Prospect, SourceOrder};
 
+use super::incident::Incident;
 use crate::random::Random;
 
 /// Traffic outlasts the last fault by more than the longest delay of a scheduled retry.
 const TRAFFIC_ENDS: u64 = 65_000;
 const FAULTS_END: u64 = 45_000;
+/// The time by which every message must be applied: 45 seconds after the traffic ends.
+const TIME_LIMIT: u64 = 110_000;
 
 /// A message's place in the traffic. It is also its offset and the id of its dead letter.
 pub(super) type MessageId = i64;
@@ -18,11 +21,27 @@ pub(super) struct Message {
     pub(super) sent: u64,
     pub(super) key: u32,
     /// Until then it fails, while others succeed.
-    repaired: u64,
+    pub(super) repaired: u64,
+    pub(super) flaw: Flaw,
+    /// By when it must be applied.
+    pub(super) deadline: u64,
+}
+
+/// What is wrong with a message in an incident.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Flaw {
+    None,
+    Fails,
+    Rejected,
+    /// The first build cannot read it.
+    Unreadable,
 }
 
 #[derive(Debug)]
 pub(super) struct Scenario {
+    pub(super) incident: Option<Incident>,
+    /// From then on, a worker restarts with the second build.
+    pub(super) deploys_from: u64,
     pub(super) order: Order,
     pub(super) workers: u32,
     pub(super) partitions: u32,
@@ -37,7 +56,7 @@ pub(super) struct Scenario {
     /// When a worker is killed and restarted, latest first.
     pub(super) kills: Vec<u64>,
     /// When every call fails.
-    outages: [Range<u64>; 2],
+    pub(super) outages: [Range<u64>; 2],
     pub(super) messages: Vec<Message>,
 }
 
@@ -60,9 +79,11 @@ impl Scenario {
             let brief = FAULTS_END.min(sent + random.below(4_000));
             let repaired = if random.chance(400) { brief } else { random.pick(&repairs) };
             let repaired = if random.chance(bad_rate) { repaired } else { 0 };
-            messages.push(Message { sent, key, repaired });
+            messages.push(Message { sent, key, repaired, flaw: Flaw::None, deadline: TIME_LIMIT });
         }
         Self {
+            incident: None,
+            deploys_from: u64::MAX,
             order: random.pick(&[Order::Partition, Order::Partition, Order::Partition, Order::Key]),
             workers: random.pick(&[1, 2, 3]),
             partitions: random.pick(&[1, 2, 3]),
@@ -98,7 +119,20 @@ impl Scenario {
 
     /// Returns whether a failed message holds back its key.
     pub(super) fn holds_keys(&self) -> bool {
-        HoldRule::of(self.order, false, SourceOrder { has_key: true, is_kept: true }).holds(Prospect::Retry)
+        self.hold_rule().holds(Prospect::Retry)
+    }
+
+    pub(super) fn hold_rule(&self) -> HoldRule {
+        HoldRule::of(self.order, false, SourceOrder { has_key: true, is_kept: true })
+    }
+
+    /// Returns what can become of a message that this build parks without a retry.
+    pub(super) fn refusal(&self, id: MessageId, build: Build) -> Option<Prospect> {
+        match self.message(id)?.flaw {
+            Flaw::Rejected => Some(Prospect::Hopeless),
+            Flaw::Unreadable if build == Build(1) => Some(Prospect::Deploy),
+            _ => None,
+        }
     }
 
     pub(super) fn fails(&self, now: u64, id: MessageId) -> bool {

@@ -1,7 +1,7 @@
 //! The transaction of a batch: it locks its units, looks for dead letters that hold its keys, and calls the handler.
 
-use handstamp_flow::Millis;
 use handstamp_flow::waiting::{Route, UnitLocks};
+use handstamp_flow::{Build, Millis};
 
 use super::database::Letter;
 use super::handlers::Balances;
@@ -22,6 +22,8 @@ pub(super) enum Ending {
     },
     /// The call of the message with this index failed.
     Failed(usize),
+    /// The same message is rejected, unreadable or in doubt.
+    Refused(usize),
     /// It gave up waiting for a lock.
     Busy,
     /// A dead letter is closed, has changed since it was read, or is not the first of its key.
@@ -37,6 +39,7 @@ enum Stage {
 
 #[derive(Debug)]
 pub(super) struct Transaction {
+    build: Build,
     is_waiting: bool,
     /// Its messages, each with its row as it was read if it is waiting.
     rows: Vec<(MessageId, Option<Letter>)>,
@@ -47,7 +50,12 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    pub(super) fn new(env: &Environment, is_waiting: bool, rows: Vec<(MessageId, Option<Letter>)>) -> Self {
+    pub(super) fn new(
+        env: &Environment,
+        build: Build,
+        is_waiting: bool,
+        rows: Vec<(MessageId, Option<Letter>)>,
+    ) -> Self {
         let route = match env.scenario.order {
             _ if !is_waiting => Route::Live,
             order if order.is_by_key(false) => Route::WaitingWithItsKey,
@@ -56,12 +64,13 @@ impl Transaction {
         let partitions = rows.iter().map(|(id, _)| Some(env.scenario.partition(*id)));
         let locks = partitions.fold(UnitLocks::default(), |locks, unit| locks.with(0, unit, route.access()));
         let ends = env.now + PATIENCE[usize::from(locks.is_exclusive)];
-        Self { is_waiting, rows, locks, ends, ..Self::statement(env.now) }
+        Self { build, is_waiting, rows, locks, ends, ..Self::statement(env.now) }
     }
 
     /// Returns a transaction without messages, which only takes time.
     pub(super) fn statement(now: u64) -> Self {
         Self {
+            build: Build(1),
             is_waiting: false,
             rows: Vec::new(),
             locks: UnitLocks::default(),
@@ -98,7 +107,7 @@ impl Transaction {
         self.ends = env.now + OVERHEAD + calls;
     }
 
-    fn call(&self, Environment { scenario, database, now, .. }: &Environment) -> Stage {
+    fn call(&self, env @ Environment { scenario, database, now, .. }: &Environment) -> Stage {
         let (mut calls, mut blocked) = (Vec::new(), Vec::new());
         for (index, &(id, row)) in self.rows.iter().enumerate() {
             let is_held = database.holding(scenario, id).any(|earlier| !calls.contains(&earlier));
@@ -111,6 +120,8 @@ impl Transaction {
             }
             if is_held {
                 blocked.push(id);
+            } else if env.refusal(id, self.build).is_some() {
+                return Stage::RollingBack(Ending::Refused(index));
             } else if scenario.fails(*now, id) {
                 return Stage::RollingBack(Ending::Failed(index));
             } else {

@@ -7,9 +7,9 @@ use handstamp_flow::queue::{
 };
 use handstamp_flow::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, ShareKey};
 use handstamp_flow::{
-    Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
-    OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, TopicPartition,
-    TransactionTask,
+    Action, BatchReport, Build, Config, Epoch, Event, FailurePolicy, LaneStart, LogScheduler, Millis,
+    NextOffset, Offset, OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult,
+    TopicPartition, TransactionTask,
 };
 
 use super::database::share_key;
@@ -22,6 +22,7 @@ const MAX_LEASED: usize = 100;
 
 pub(super) struct Worker {
     number: u32,
+    pub(super) build: Build,
     live: LogScheduler<()>,
     /// The next message to fetch. A restarted worker reads from the oldest unapplied one, and the inbox deduplicates.
     position: MessageId,
@@ -63,6 +64,7 @@ impl Worker {
             retry: RetryPolicy { attempts, on_failure, parks_stuck: false },
             park_limit: None,
             circuit_breaker,
+            retries_parked: true,
             is_leased: true,
             drain: Millis(0),
             seed,
@@ -72,6 +74,7 @@ impl Worker {
             Dispatcher::new(waiting, DispatchOptions { poll: POLL, ..DispatchOptions::default() });
         let mut worker = Self {
             number,
+            build: Build(if env.now < env.scenario.deploys_from { 1 } else { 2 }),
             live: LogScheduler::new(Config { max_running: slots, seed, ..Config::default() }),
             position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
             waiting: QueueScheduler::new(dispatcher.scheduler_config(), HoldLimits::default()),
@@ -87,13 +90,16 @@ impl Worker {
             order,
             attempts,
             on_failure,
-            park_limit: None,
+            park_limit: FailurePolicy::DEFAULT.park_limit,
             circuit_breaker,
+            retries_parked: true,
             batch_size,
             shares: true,
             parks_stuck: false,
             restarts: Restarts::default(),
         };
+        let is_slowed = env.database.slowed_build == Some(worker.build);
+        worker.step_live(env, vec![Event::Slowed { topic: 0, is_slowed }]);
         let assign =
             |partition| Event::Assigned { tp: tp(partition), epoch: EPOCH, start: Some(start), lane };
         worker.step_live(
@@ -146,6 +152,9 @@ impl Worker {
     ) {
         let batch = request.id;
         if !request.is_waiting {
+            if report.applied > 0 {
+                self.dispatcher.applied_elsewhere();
+            }
             return self.step_live(env, vec![Event::Finished { batch, outcome, report }]);
         }
         let retries =
@@ -155,7 +164,7 @@ impl Worker {
             self.dispatcher.applied(Millis(env.now), None);
         } else if outcome == Outcome::Failed && request.messages.len() == 1 {
             let key = share_key(&env.scenario, request.messages[0]);
-            self.dispatcher.failed(row(&key, retries > 0), outcome, &mut report);
+            self.dispatcher.failed(Millis(env.now), row(&key, retries > 0), outcome, &mut report);
         }
         self.step_waiting(env, QueueEvent::Finished { batch, outcome, report });
         self.lease(env);
@@ -229,6 +238,7 @@ impl Worker {
                         .collect();
                     self.started.push(Request {
                         worker: self.number,
+                        build: self.build,
                         id: batch.id,
                         is_waiting: false,
                         task: batch.task,
@@ -249,7 +259,11 @@ impl Worker {
                     );
                 }
                 Action::RetryParked { .. } => {
-                    env.database.letters.values_mut().for_each(|letter| letter.due = env.now);
+                    let retries = env.database.letters.values_mut().filter(|letter| letter.due < u64::MAX);
+                    retries.for_each(|letter| letter.due = env.now);
+                }
+                Action::Slowed { is_slowed, .. } => {
+                    env.database.slowed_build = is_slowed.then_some(self.build);
                 }
                 // A cancellation may come too late.
                 Action::Cancel { .. } => {}
@@ -270,6 +284,7 @@ impl Worker {
                     let task = batch.park.map_or(TransactionTask::Apply, |_| TransactionTask::Park);
                     self.started.push(Request {
                         worker: self.number,
+                        build: self.build,
                         id: batch.id,
                         is_waiting: true,
                         task,

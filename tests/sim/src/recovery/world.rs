@@ -1,6 +1,7 @@
 //! Runs one scenario until every message is applied.
 
 use super::database::Database;
+use super::incident::{Harm, Incident};
 use super::runner::{Environment, Run};
 use super::scenario::Scenario;
 use super::worker::Worker;
@@ -10,10 +11,10 @@ use crate::report::{Invariant, Report};
 
 /// Separates this simulation's random numbers from those of the others.
 const STREAM: u64 = 0x7265_636f_7665;
-/// The time by which every message must be applied: 45 seconds after the traffic ends.
-const TIME_LIMIT: u64 = 110_000;
 /// More steps than this count as a busy loop.
-const MAX_STEPS: u64 = 50_000;
+const MAX_STEPS: u64 = 200_000;
+/// The time between searches for the dead letters that a deploy releases.
+const RELEASE: u64 = 10_000;
 
 pub(crate) struct RecoveryWorld {
     env: Environment,
@@ -28,13 +29,23 @@ pub(crate) struct RecoveryWorld {
 impl RecoveryWorld {
     pub(crate) fn new(seed: u64, trace: bool) -> Self {
         let mut random = Random::new(seed ^ STREAM);
-        let scenario = Scenario::draw(&mut random);
+        Self::of(Scenario::draw(&mut random), random, trace)
+    }
+
+    /// Returns the incident of every fifth seed.
+    pub(crate) fn incident(seed: u64, trace: bool) -> Option<Self> {
+        let mut random = Random::new(seed ^ STREAM);
+        seed.is_multiple_of(5).then(|| Self::of(Incident::scenario(seed / 5, &mut random), random, trace))
+    }
+
+    fn of(scenario: Scenario, mut random: Random, trace: bool) -> Self {
         if trace {
             println!("{scenario:?}");
         }
         let mut database = Database::default();
         database.handlers.unapplied.extend((0..).take(scenario.messages.len()));
-        let mut env = Environment { scenario, database, now: 0, report: Report::default() };
+        let mut env =
+            Environment { scenario, database, now: 0, report: Report::default(), harm: Harm::default() };
         let workers =
             (0..env.scenario.workers).map(|number| Worker::new(&mut env, number, random.next())).collect();
         Self { env, random, workers, runs: Vec::new(), trace, steps: 0 }
@@ -45,11 +56,25 @@ impl RecoveryWorld {
     }
 
     pub(crate) fn run(&mut self) -> Checked {
-        while let Some(oldest) = self.env.database.handlers.unapplied.first() {
-            let now = self.env.now;
-            ensure(now < TIME_LIMIT && self.steps < MAX_STEPS, Invariant::Liveness, || {
-                format!("message {oldest} is unapplied at {now}")
+        let mut deadlines: Vec<_> =
+            self.env.scenario.messages.iter().map(|message| message.deadline).zip(0..).collect();
+        deadlines.sort_unstable_by(|one, other| other.cmp(one));
+        let mut next_release = 0;
+        while let Some(&(deadline, id)) = deadlines.last() {
+            let Environment { scenario, database, now, harm, .. } = &mut self.env;
+            ensure(*now <= deadline && self.steps < MAX_STEPS, Invariant::Liveness, || {
+                format!("message {id} is unapplied at {now}; incident: {:?}", scenario.incident)
             })?;
+            if !database.handlers.unapplied.contains(&id) {
+                deadlines.pop();
+                continue;
+            }
+            scenario.incident.map_or(Ok(()), |incident| incident.check(*now, *harm))?;
+            if next_release <= *now {
+                next_release = *now + RELEASE;
+                database
+                    .release(*now, &self.workers.iter().map(|worker| Some(worker.build)).collect::<Vec<_>>());
+            }
             self.steps += 1;
             self.step()?;
             let started = self.workers.iter_mut().flat_map(|worker| worker.started.drain(..));
@@ -75,9 +100,11 @@ impl RecoveryWorld {
             .map(|run| run.transaction.ends)
             .chain(wakeup.map(|(at, _)| at))
             .chain(env.scenario.kills.last().copied());
-        env.now = env.now.max(times.min().unwrap_or(TIME_LIMIT));
+        env.now = env.now.max(times.min().unwrap_or(u64::MAX));
         if env.scenario.kills.pop_if(|at| *at <= env.now).is_some() {
-            let number = random.pick(&[0, env.scenario.workers - 1]);
+            // The slowed worker is restarted, then replaced, and then the other is.
+            let replaced = env.scenario.incident.map(|_| u32::from(env.scenario.kills.is_empty()));
+            let number = replaced.unwrap_or_else(|| random.pick(&[0, env.scenario.workers - 1]));
             runs.retain(|run| run.request.worker != number);
             env.database.abandon(env.now, number);
             workers[number as usize] = Worker::new(env, number, random.next());

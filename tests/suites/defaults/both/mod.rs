@@ -1,4 +1,5 @@
 mod failures;
+mod healing;
 mod order;
 mod relay;
 mod replays;

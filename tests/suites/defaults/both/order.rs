@@ -108,16 +108,17 @@ async fn messages_without_a_key_hold_nothing_once_the_first_ones_retries_have_en
 }
 
 #[tokio::test]
-async fn a_message_that_can_never_apply_holds_its_key_only_with_order_by_key() {
-    let paths: [(Source, Consume, i64); 6] = [
-        (Kafka(1), DEFAULT, 4),
-        (Kafka(1), BATCHED, 4),
-        (Queue, DEFAULT, 4),
-        (Rescued, DEFAULT, 4),
-        (Kafka(1), BY_KEY, 1),
-        (Queue, BY_KEY, 1),
+async fn a_message_that_can_never_apply_holds_nothing() {
+    let paths: [(Source, Consume); 7] = [
+        (Kafka(1), DEFAULT),
+        (Kafka(1), BATCHED),
+        (Queue, DEFAULT),
+        (Rescued, DEFAULT),
+        (Kafka(1), BY_KEY),
+        (Kafka(1), STORED),
+        (Queue, BY_KEY),
     ];
-    join_all(paths.map(async |(source, handler, applied)| {
+    join_all(paths.map(async |(source, handler)| {
         let mut shop = Shop::new(source).await;
         let event = |id: Option<&str>, key: &str, payload: &str| {
             (id.map(String::from), Some(key.to_owned()), payload.to_owned())
@@ -129,9 +130,9 @@ async fn a_message_that_can_never_apply_holds_its_key_only_with_order_by_key() {
             .await;
         shop.send((0..4).map(|customer| (customer, KNOWN))).await;
         let worker = shop.start(handler);
-        shop.until("moves", applied).await;
+        shop.until("moves", 4).await;
         shop.until_open("reason NOT IN ('blocked', 'stored')", 4).await;
-        shop.until_open("true", 9 - applied).await;
+        shop.until_open("true", 5).await;
         assert_eq!(shop.count("moves WHERE customer = 3").await, 0, "{source:?}");
         worker.stop().await.unwrap();
     }))

@@ -21,6 +21,8 @@ pub const SOON: Duration = Duration::from_mins(1);
 pub const KNOWN: &str = "Oslo";
 pub const NEW: &str = "Bergen";
 pub const BAD: &str = "";
+/// The handler fails on this one as it does in an outage.
+pub const UNREACHABLE: &str = "Svalbard";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
@@ -57,7 +59,7 @@ pub type Consume = fn(&Shop) -> Builder;
 async fn record(event: Move, outside: Outside, conn: &mut Connection) -> Result<(), BoxError> {
     {
         let mut world = outside.0.lock().unwrap();
-        if world.is_down {
+        if world.is_down || event.city == UNREACHABLE {
             return Err("503 Service Unavailable".into());
         }
         if event.city == BAD && !world.accepts_bad {

@@ -87,16 +87,16 @@ async fn blocked_messages_do_not_count_as_handler_failures() {
 }
 
 #[tokio::test]
-async fn an_unreadable_message_blocks_its_key_within_a_batch() {
+async fn a_message_without_an_event_key_blocks_nothing_within_a_batch() {
     let database = new_database().await;
     execute(&database, "INSERT INTO effect (event) VALUES ('account')").await;
     let by_key = Consumer::of::<ByKey>(&());
     let assigned = Assigned::new(&database.pool, &by_key).await;
     let keyless = Message::builder().key("a").payload("{}").position(Position::new(TOPIC, 0, 0)).build();
     let batch = [keyless, event("b1", "b", 1), event("a1", "a", 2)];
-    assert_eq!(assigned.run_batch(&by_key, batch, 3).await.unwrap(), [Parked, Applied, Parked]);
-    assert_eq!(reasons(&letters(&database).await), [(0, "key"), (2, "blocked")]);
-    assert_eq!(assigned.run(&by_key, &event("a2", "a", 3)).await.unwrap(), Parked);
+    assert_eq!(assigned.run_batch(&by_key, batch, 3).await.unwrap(), [Parked, Applied, Applied]);
+    assert_eq!(reasons(&letters(&database).await), [(0, "key")]);
+    assert_eq!(assigned.run(&by_key, &event("a2", "a", 3)).await.unwrap(), Applied);
 }
 
 #[tokio::test]

@@ -69,7 +69,8 @@ payment!(checks, [check = was_charged, workers = 16, batch = 16]);
 payment!(panics, [on_unknown = park, workers = 16], |_| panic!("bad_deploy"));
 payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(sqlx::Error::RowNotFound.into()));
 payment!(times_out, [on_unknown = retry, workers = 16], |_| Err("no answer".into()));
-payment!(loses_answers, [on_unknown = park, workers = 16], |_| Err("no answer".into()));
+payment!(loses_answers, [on_unknown = park, workers = 16], |_| read_answer());
+payment!(live_loses_answers, [on_unknown = park], |_| read_answer());
 payment!(
     limited,
     [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50, retry_for = off, breaker = off]
@@ -215,14 +216,7 @@ async fn failing_writes_pause_the_jobs_of_one_key() {
 #[tokio::test]
 async fn failing_writes_pause_kafka_records() {
     let retrying = Path::Kafka(|worker, topic| worker.consume::<live_retries>(topic));
-    // These are parked at once, so the park limit may come first. Its pause refers to the dead letters for the cause.
-    let shop = Shop::new(retrying).await;
-    shop.until_paused(BAD_CHECK, "100").await.stop().await.unwrap();
-    assert!(shop.charges() <= BOUND, "{} payments were charged", shop.charges());
-    let explained = "
-        SELECT count(*) FROM {consumers} WHERE paused LIKE '%bad_deploy%'
-        OR paused LIKE '%dlq list%' AND true = ALL (SELECT error LIKE '%bad_deploy%' FROM {dead_letters})";
-    assert_eq!(number(&shop.database, explained).await, 1);
+    assert_pauses(retrying, BAD_CHECK, "bad_deploy").await;
     assert_pauses(Path::Kafka(|worker, topic| worker.consume::<live_parks>(topic)), BAD_CHECK, "100").await;
 }
 
@@ -275,8 +269,30 @@ async fn health_names_the_error_of_a_write_that_keeps_being_retried() {
 }
 
 #[tokio::test]
-async fn unanswered_calls_that_need_an_operator_pause_jobs() {
-    assert_pauses(Path::Jobs(Builder::consume_enqueued::<loses_answers>), "", "no answer").await;
+async fn unanswered_calls_that_need_an_operator_slow_a_consumer_until_one_is_answered() {
+    ARE_ANSWERS_READABLE.store(false, Ordering::Relaxed);
+    let paths = [
+        Path::Jobs(Builder::consume_enqueued::<loses_answers>),
+        Path::Kafka(|worker, topic| worker.consume::<live_loses_answers>(topic)),
+    ];
+    let slowed = futures_util::future::join_all(paths.map(async |path| {
+        let shop = Shop::new(path).await;
+        shop.send(0..60).await;
+        let (worker, _) = shop.start();
+        until_count(&shop.database, "{consumers} WHERE slowed_build IS NOT NULL", 1).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        (shop, worker)
+    }))
+    .await;
+    ARE_ANSWERS_READABLE.store(true, Ordering::Relaxed);
+    for (shop, worker) in slowed {
+        let in_doubt = i64::try_from(shop.charges()).unwrap();
+        assert!((11..=11 + 16).contains(&in_doubt), "{in_doubt}");
+        eventually(Duration::from_mins(2), async || reached(shop.charges(), 60)).await;
+        until_count(&shop.database, "effect", 60 - in_doubt).await;
+        until_count(&shop.database, "{dead_letters} WHERE reason = 'unknown'", in_doubt).await;
+        worker.stop().await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -238,7 +238,11 @@ async fn plans_for_empty_tables_suit_a_burst() {
             (
                 "retries",
                 100,
-                fixture.reads(async { replays::count_unretried(pool, id).await.unwrap() }).await,
+                fixture
+                    .reads(async {
+                        handstamp_inbox::dead_letters::unattended::count(pool, id).await.unwrap()
+                    })
+                    .await,
             ),
             ("stored", 2 * ROWS, fixture.reads(async { backlog::stored(pool, id).await.unwrap() }).await),
             ("sample", 2 * ROWS, fixture.reads(async { backlog::sample(pool, id).await.unwrap() }).await),
@@ -543,6 +547,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
     let message = message_at("first", 0);
     let park = async |order_key| {
         let letter = NewRow {
+            failed_build: None,
             consumer: fixture.assigned.id,
             reason: Reason::Rejected,
             error: "",

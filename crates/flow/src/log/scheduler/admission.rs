@@ -66,10 +66,19 @@ impl<R: Clone> LogScheduler<R> {
                 deferred.drain(..).for_each(|sub_lane| self.ready.push(sub_lane));
             }
             actions.extend(new_mode.map(|mode| Action::BatchMode { topic, mode }));
-            while let Some((sub_lane, _)) = policy.release(self.now) {
+            while let Some(((sub_lane, _), parks)) = policy.release(self.now) {
+                let partition = self.partitions.get_mut(&sub_lane.tp);
+                if let Some(state) = partition.and_then(|partition| partition.lane.sub_lane(sub_lane.number))
+                {
+                    state.first.park |= parks;
+                }
                 self.waiting.insert((self.now, sub_lane));
             }
         }
+    }
+
+    pub(crate) fn is_held_back(&self, tp: TopicPartition) -> bool {
+        self.handlers.get(&tp.topic).is_some_and(|handler| handler.policy.is_holding_back())
     }
 
     /// Returns the partitions that an open breaker holds back.

@@ -3,9 +3,11 @@
 use super::LogScheduler;
 use super::running::{Running, RunningPart};
 use super::sharing::COOLDOWN;
-use crate::handler::verdict::{CommittedBatch, FinishedBatch, Verdict};
+use crate::handler::verdict::{CommittedBatch, FinishedBatch, Verdict, culprit_key};
 use crate::log::lane::Lane;
-use crate::{Action, BatchId, BatchReport, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId};
+use crate::{
+    Action, BatchId, BatchReport, Millis, Offset, Order, Outcome, ReassignReason, StopReason, SubLaneId,
+};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn finished(
@@ -68,16 +70,19 @@ impl<R: Clone> LogScheduler<R> {
             _ => {}
         }
         let first = (part.sub_lane, part.offsets.first().copied().unwrap_or(offset));
-        match self.verdict(FinishedBatch {
-            id,
-            first,
-            messages,
-            attempt: batch.attempt,
-            outcome,
-            report,
-            key: None,
-        }) {
-            Some(Verdict::Done { ends_outage, reaches_park_limit }) => {
+        let keys = batch.parts.iter().flat_map(|part| {
+            let partition = self.partitions.get(&part.sub_lane.tp);
+            part.offsets.iter().map(move |offset| partition?.key(*offset))
+        });
+        let key = culprit_key(keys, report);
+        let blocks_others = self.current(part).is_some_and(|lane| lane.options.order == Order::Partition);
+        let attempt = batch.attempt;
+        let verdict =
+            self.verdict(FinishedBatch { id, first, key, blocks_others, messages, attempt, outcome, report });
+        let news = self.handler(tp.topic).policy.take_slowdown_news();
+        actions.extend(news.map(|is_slowed| Action::Slowed { topic: tp.topic, is_slowed }));
+        match verdict {
+            Some(Verdict::Done { ends_outage }) => {
                 self.succeeded(
                     &batch,
                     outcome,
@@ -85,7 +90,6 @@ impl<R: Clone> LogScheduler<R> {
                     actions,
                 );
                 actions.extend(ends_outage.then_some(Action::RetryParked { tp }));
-                actions.extend(reaches_park_limit.then_some(Action::ParkLimitReached { tp }));
             }
             Some(Verdict::Split | Verdict::Park) => self.rerun(part, outcome, report, Some(now)),
             Some(Verdict::RetryAt(at)) => self.rerun(part, outcome, report, Some(at)),

@@ -135,6 +135,10 @@ impl<R: Clone> LogScheduler<R> {
             Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
             Event::Committed { offsets, ok } => self.committed(&offsets, ok),
             Event::Paused { topic, is_paused } => self.set_paused(topic, is_paused),
+            Event::Slowed { topic, is_slowed } => {
+                self.handler(topic).policy.set_slowed(is_slowed);
+                self.readmit(topic);
+            }
             Event::Tick => {}
             Event::Revoke { tps } => self.revoke(tps, actions),
             Event::DrainDeadline { tps } => self.time_out_drain(&tps, actions),
@@ -170,7 +174,7 @@ impl<R: Clone> LogScheduler<R> {
             partitions: self
                 .partitions
                 .values()
-                .map(|partition| partition.snapshot(self.is_handler_paused(partition.tp)))
+                .map(|partition| partition.snapshot(self.is_held_back(partition.tp)))
                 .collect(),
         }
     }

@@ -184,3 +184,12 @@ fn a_postponement_ends_the_report_of_an_earlier_failure() {
         );
     }
 }
+
+#[test]
+fn an_outage_is_noticed_even_if_all_unordered_messages_have_one_key() {
+    let outage =
+        Workload { messages: 9_000, unit: |_| 0, call: |_, _| Call::Fails, duration: 600_000, ..WORKLOAD };
+    let history = outage.run(Source::Kafka);
+    assert!(history.parked <= 510, "{}", history.parked);
+    assert!(history.attempts.iter().filter(|attempt| attempt.at >= 540_000).count() <= 400);
+}

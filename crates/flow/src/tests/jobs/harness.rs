@@ -77,6 +77,7 @@ impl Workload<'_> {
         let config = QueueConfig {
             batch_size: 1,
             circuit_breaker: self.circuit_breaker,
+            retries_parked: true,
             retry: RetryPolicy { attempts: u32::MAX, ..leasing().retry },
             ..leasing()
         };
@@ -214,7 +215,7 @@ impl Worker<'_> {
             self.dispatcher.committed(1, leased.was_tried.into(), Millis(0));
             self.dispatcher.applied(self.now, leased.key_hash);
         } else {
-            self.dispatcher.failed(leased, outcome, &mut report);
+            self.dispatcher.failed(self.now, leased, outcome, &mut report);
         }
         self.step(QueueEvent::Finished { batch, outcome, report });
     }

@@ -191,6 +191,7 @@ impl Options {
     #[must_use]
     pub const fn park_limit(mut self, messages: u32) -> Self {
         self.failures.park_limit = if messages == 0 { None } else { Some(messages) };
+        self.failures.unrecorded_limit = self.failures.park_limit;
         self
     }
 

@@ -193,6 +193,7 @@ impl<'a, DB: Store> Executor<'a, DB> {
         let duplicates =
             (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
         let has_schedule = handler.spec.options.failures.retry_schedule().is_some();
+        let in_doubt = parked.iter().filter(|parked| parked.reason == Reason::Unknown).count();
         let copies =
             processed.iter().zip(&dispositions).enumerate().filter_map(|(index, (decoded, outcome))| {
                 Some((index, decoded.answered_by.filter(|_| *outcome == Disposition::AlreadyParked)?))
@@ -201,8 +202,9 @@ impl<'a, DB: Store> Executor<'a, DB> {
             copies: copies.collect(),
             dispositions,
             scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),
+            // The call behind an `unknown` dead letter has been counted.
+            given_up: machine.count_towards_park_limit(crowded == Some(true)).saturating_sub(in_doubt),
             parked,
-            given_up: machine.count_towards_park_limit(crowded == Some(true)),
             blocked: machine.count_blocked(),
             duplicates: duplicates.collect(),
             quoted: keys

@@ -7,7 +7,7 @@ use crate::apply::cause::{
 };
 use crate::apply::{ParkedMessage, park};
 use crate::calls;
-use crate::db::ConsumerId;
+use crate::db::{ConsumerId, executable};
 use crate::failure::{Failure, FailureKind, Reason, report};
 use crate::waiting::versions;
 use handstamp_flow::{Prospect, StepResult, TransactionMachine};
@@ -47,7 +47,10 @@ impl<DB: Store> Executor<'_, DB> {
             }
         }
         let order_key = order_key.filter(|_| holds);
-        let letter = park_cause.letter(self.context, &self.members[index], consumer, order_key, sequence);
+        let mut letter = park_cause.letter(self.context, &self.members[index], consumer, order_key, sequence);
+        if rule.awaits_deploy(letter.reason.prospect(false, letter.key.is_some())) {
+            letter.failed_build = Some(executable::current().await);
+        }
         let written = park::write_blocking(inbox.transaction(), &letter).await;
         let ParkCause { reason, error, .. } = park_cause;
         let written = written.map(|letter| self.parked.push(ParkedMessage { reason, error, letter }));

@@ -110,10 +110,9 @@ fn machine<DB: Store>(
         Span::One | Span::Any => TransactionMachine::new(entries),
     };
     let prospect = |decoded: &DecodedMessage<'_>| {
-        decoded
-            .park_cause
-            .as_ref()
-            .map_or(Prospect::Replay, |cause| cause.reason.prospect(context.retries.is_some()))
+        decoded.park_cause.as_ref().map_or(Prospect::Replay, |cause| {
+            cause.reason.prospect(context.retries.is_some(), decoded.stored.is_some())
+        })
     };
     let machine = machine.holding(members.iter().map(|decoded| (decoded.hold, prospect(decoded))).collect());
     let machine = if spec.records { machine.recorded() } else { machine };

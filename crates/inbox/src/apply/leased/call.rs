@@ -104,6 +104,7 @@ impl<DB: Store> Leased<'_, DB> {
         if let Some(supervisor) = self.handler.supervisor.get().filter(|_| may_have_acted) {
             let (end, options) = (end_of_handler(&failure), &self.handler.spec.options);
             supervisor.ended(end, is_repeat, Some(&failure));
+            failure.needs_lookup = end.needs_lookup(options.on_unknown);
             failure.needs_breaker =
                 end.needs_breaker(is_repeat, options.on_unknown, options.failures.park_limit);
         }

@@ -16,9 +16,9 @@ pub(crate) async fn insert<DB: TransactionStore>(
         INSERT INTO handstamp.dead_letters
             (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
              payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-             order_key, entity, version, replay_at, message_id, retrying_since, unit, turn)
+             order_key, entity, version, replay_at, message_id, retrying_since, unit, turn, failed_build)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
-                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END, $23, $24)
+                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END, $23, $24, $25)
         ON CONFLICT DO NOTHING RETURNING id"#)
     .bind(row.consumer.0)
     .bind(row.reason.as_str())
@@ -44,6 +44,7 @@ pub(crate) async fn insert<DB: TransactionStore>(
     .bind(row.is_retrying())
     .bind(row.unit)
     .bind(row.key_hash())
+    .bind(row.failed_build.map(|build| build.0))
     .fetch_all(connection)
     .await?;
     Ok(written.first().copied())
@@ -127,7 +128,7 @@ pub(crate) async fn put_in_doubt<DB: TransactionStore>(
     row: &NewRow<'_>,
 ) -> sqlx::Result<()> {
     sql("
-        UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL,
+        UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL, failed_build = NULL,
             was_stored = was_stored OR reason = 'stored'
         WHERE id = $1")
     .persistent(false)

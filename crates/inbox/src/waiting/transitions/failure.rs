@@ -11,6 +11,7 @@ use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::order_keys;
 use handstamp_core::error::storable;
+use handstamp_flow::Build;
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
 /// After an error, it becomes due when its lease expires, and the attempt is not counted.
@@ -53,18 +54,22 @@ pub struct FailedRow {
     pub holds: bool,
     /// Whether it was in doubt, and is now known to have had no effect.
     pub is_settled: bool,
+    /// Whether this failure replaces the reason of a dead letter.
+    pub is_new_cause: bool,
+    /// The build that cannot apply it, if another is to try.
+    pub failed_build: Option<Build>,
 }
 
 impl From<i64> for FailedRow {
     fn from(id: i64) -> Self {
-        Self { id, on_dead: None, holds: true, is_settled: false }
+        Self { id, on_dead: None, holds: true, is_settled: false, is_new_cause: false, failed_build: None }
     }
 }
 
 /// Turns a stored message into an ordinary dead letter.
 pub async fn mark_dead<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead, holds, .. }: FailedRow,
+    FailedRow { id, on_dead, holds, failed_build, .. }: FailedRow,
     reason: Reason,
     error: &str,
     attempts: u32,
@@ -74,11 +79,11 @@ pub async fn mark_dead<DB: TransactionStore>(
     let connection = transaction.connection();
     let locked = order_keys::lock::<DB>(connection, id).await?;
     let parked = sql("
-        -- :id, :reason, :error, :attempts, :retry_in, :holds
+        -- :id, :reason, :error, :attempts, :retry_in, :holds, :build
         UPDATE handstamp.dead_letters
         SET reason = :reason, error = :error, attempts = :attempts, parked_at = {now}, taken = 0, was_stored = true,
             replay_at = {now + :retry_in::int4}, retrying_since = CASE WHEN :retry_in IS NOT NULL THEN {now} END,
-            order_key = CASE WHEN :holds THEN order_key END
+            order_key = CASE WHEN :holds THEN order_key END, failed_build = :build
         WHERE id = :id AND reason = 'stored' AND closed_at IS NULL")
     .persistent(false)
     .bind(id)
@@ -87,6 +92,7 @@ pub async fn mark_dead<DB: TransactionStore>(
     .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
     .bind(retry_in.map(seconds))
     .bind(holds)
+    .bind(failed_build.map(|build| build.0))
     .execute(connection)
     .timed::<DB>("parking a waiting message")
     .await?;
@@ -98,7 +104,7 @@ pub async fn mark_dead<DB: TransactionStore>(
 }
 
 /// Records a failed replay. The dead letter stays open. If it holds its key, the replays behind it are cancelled. Its reason
-/// changes only if it was `early` or `blocked`, if it is now `rejected` or `resent`, or if doubt begins or ends. It is retried after `retry_in`, unless
+/// changes only if it was `early` or `blocked`, if it is now `rejected` or `resent`, if doubt begins or ends, or with `is_new_cause`. It is retried after `retry_in`, unless
 /// an operator has stopped it meanwhile. It then stays stopped, and gets no failure job.
 pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
@@ -124,7 +130,7 @@ pub async fn replay_failed_in_doubt<DB: TransactionStore>(
 /// If the failure `is_retryable`, the row keeps the start of its retries, so that a longer `retry_for` resumes them.
 async fn record_replay<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead, holds, is_settled }: FailedRow,
+    FailedRow { id, on_dead, holds, is_settled, is_new_cause, failed_build }: FailedRow,
     reason: Reason,
     error: &str,
     retry_in: Option<Duration>,
@@ -135,14 +141,14 @@ async fn record_replay<DB: TransactionStore>(
     let locked = order_keys::lock::<DB>(connection, id).await?;
     let failed: Option<(i16, Option<Vec<u8>>, bool)> = sql(expand!(
         "
-        UPDATE handstamp.dead_letters AS d SET taken = 0, replays = replays + 1,
+        UPDATE handstamp.dead_letters AS d SET taken = 0, replays = replays + 1, failed_build = $8,
             replay_error = CASE WHEN {is_stopped} THEN replay_error ELSE $2 END,
             replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
             retrying_since = CASE WHEN $5 AND replay_at IS NOT NULL
                                   THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
-            error = CASE WHEN reason IN ('early', 'blocked') OR {is_stopped} THEN $2 ELSE error END,
+            error = CASE WHEN reason IN ('early', 'blocked') OR {is_stopped} OR $7 THEN $2 ELSE error END,
             reason = CASE WHEN reason IN ('early', 'blocked')
-              OR $3 IN ('unknown', 'transaction_ended_by_handler') OR $6
+              OR $3 IN ('unknown', 'transaction_ended_by_handler') OR $6 OR $7
               OR $3 IN ('rejected', 'resent') AND reason NOT IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
         WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key, replay_at IS NULL AND {holds_while_scheduled}",
@@ -156,6 +162,8 @@ async fn record_replay<DB: TransactionStore>(
     .bind(retry_in.map(seconds))
     .bind(is_retryable && !is_settled)
     .bind(is_settled)
+    .bind(is_new_cause)
+    .bind(failed_build.map(|build| build.0))
     .fetch_optional(connection)
     .timed::<DB>("recording a failed replay")
     .await?;
@@ -234,7 +242,7 @@ pub(crate) async fn await_versions<DB: TransactionStore>(
     sql("
         UPDATE handstamp.dead_letters
         SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
-            taken = 0, was_stored = was_stored OR reason = 'stored', retrying_since = NULL
+            taken = 0, was_stored = was_stored OR reason = 'stored', retrying_since = NULL, failed_build = NULL
         WHERE id = $1 AND closed_at IS NULL")
     .persistent(false)
     .bind(letter)

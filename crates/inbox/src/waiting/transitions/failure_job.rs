@@ -240,6 +240,7 @@ async fn submit<DB: TransactionStore>(
         source: DIRECT_SOURCE,
         unit: NO_UNIT,
         retry_in: None,
+        failed_build: None,
     };
     park::<DB>(connection, &job).await?;
     // Without the start of its retries, no deploy with a longer `retry_for` resumes them.

@@ -21,19 +21,22 @@ const PAGE: usize = 1_000;
 
 /// Conditions on the row `d`.
 pub(crate) const HOLDS: Fragments = &[
-    ("may_take_key", "(d.message_key IS NOT NULL AND {may_be_passed}) IS TRUE"),
+    ("may_take_key", "(length(d.message_key) > 0 AND {may_be_passed}) IS TRUE"),
     // A dead letter of a consumer and a source that keep order, which holds nothing back.
     (
         "may_be_passed",
         "(d.order_key IS NULL AND d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
-          AND d.source IS DISTINCT FROM 'apply' AND coalesce(d.partition, d.unit, 0) <> -1
+          AND CASE WHEN d.source = 'apply' THEN d.was_stored AND length(d.message_key) > 0
+                        AND (d.reason IN ('rejected', 'key', 'collision', 'resent') OR d.failure_job IS NOT NULL)
+                   ELSE coalesce(d.partition, d.unit, 0) <> -1 END
           AND (SELECT orders_jobs FROM handstamp.consumers WHERE id = d.consumer))",
     ),
-    ("has_ended", "(order_key IS NOT NULL AND replay_at IS NULL AND {holds_while_scheduled}) IS TRUE"),
+    // A dead letter that 0.2 left holding an empty key keeps it.
+    ("has_ended", "(order_key IS NOT NULL AND replay_at IS NULL AND {holds_while_scheduled} AND coalesce(length(message_key), 1) > 0) IS TRUE"),
     // The second case is `HoldRule::WhileRetried`.
     (
         "holds_while_scheduled",
-        "(reason NOT IN ('stored', 'blocked') AND (overtaken > 0 OR message_key IS NULL AND source IS DISTINCT FROM 'apply'))",
+        "(reason NOT IN ('stored', 'blocked') AND (overtaken > 0 OR coalesce(length(message_key), 0) = 0 AND source IS DISTINCT FROM 'apply'))",
     ),
 ];
 

@@ -13,6 +13,7 @@ use crate::failure::Failure;
 use crate::transaction::TransactionStore;
 use crate::waiting::STOPPED;
 use crate::waiting::key_set::KeySet;
+use handstamp_flow::MAX_CRASHES;
 
 /// Makes these dead letters due, because their events were resent. One whose event has applied then closes as a duplicate,
 /// which releases its key. Skips one that a worker has, and a final answer.
@@ -83,6 +84,23 @@ pub(crate) async fn schedule_now<DB: TransactionStore>(
     .bind_list(letters)
     .execute(connection)
     .timed::<DB>("requesting replays")
+    .await
+    .map(drop)
+}
+
+/// Makes these dead letters due, because another build runs. A `crashed` one is parked again after one more crash.
+pub(crate) async fn schedule_released<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters
+        SET replay_at = {now}, replay_error = NULL, taken = CASE WHEN reason = 'crashed' THEN $2 ELSE 0 END WHERE id {in $1}")
+    .persistent(false)
+    .bind_list(letters)
+    .bind((MAX_CRASHES - 1).cast_signed())
+    .execute(connection)
+    .timed::<DB>("releasing dead letters")
     .await
     .map(drop)
 }

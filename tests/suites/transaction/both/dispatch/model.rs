@@ -56,7 +56,7 @@ impl Model {
             if key.is_some_and(|key| blocked_keys.contains(&key)) {
                 behind.push(*work);
             } else if self.is_stuck(work) {
-                blocked_keys.extend(key);
+                blocked_keys.extend(key.filter(|_| !matches!(work.behaviour, Behaviour::Rejects)));
             } else {
                 runnable.push(*work);
             }
@@ -165,7 +165,10 @@ impl Model {
         assert_eq!(applied.len(), runnable.len(), "a job ran twice, or out of turn");
         let mut last = BTreeMap::new();
         for work in applied.iter().map(|number| self.jobs[number]).filter(|work| work.is_ordered) {
-            let Some(key) = work.key else { continue };
+            // A rejected job holds nothing, so its replay follows later ones.
+            let Some(key) = work.key.filter(|_| !matches!(work.behaviour, Behaviour::Rejects)) else {
+                continue;
+            };
             let last = last.entry(key).or_insert(0);
             assert!(
                 *last < self.late.get(&work.number).copied().unwrap_or(work.number),

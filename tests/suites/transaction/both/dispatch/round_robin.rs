@@ -143,7 +143,7 @@ async fn the_test_kit_keeps_a_keys_order() {
     for key in [1, 2, 3] {
         service.submit(1, true, Some(key), Succeeds).await;
     }
-    for (worker, expected) in workers.into_iter().zip([&[5][..], &[5, 1, 3]]) {
+    for (worker, expected) in workers.into_iter().zip([&[5, 4][..], &[5, 4, 1, 3]]) {
         run_pending(&worker).await.unwrap();
         assert_eq!(service.applied().await, expected);
         service.release(&postponed);
