@@ -262,19 +262,24 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
 
     /// Returns a message on hold that may run now, and whether to park it: one at a time, or each once the breaker has closed.
     pub(crate) fn release(&mut self, now: Millis) -> Option<(M, bool)> {
-        let parks = match self.early_park_at() {
-            Some(at) if now < at => return None,
-            Some(_) => {
-                self.breaker.parked_early(now);
-                true
-            }
-            None => false,
-        };
-        Some((self.on_hold.pop_front_if(|_| parks || self.breaker.admit(now))?.0, parks))
+        let parks = self.early_park_at().is_some_and(|at| at <= now);
+        let index = self.first_on_hold(parks)?;
+        if parks {
+            self.breaker.parked_early(now);
+        } else if !self.breaker.admit(now) {
+            return None;
+        }
+        Some((self.on_hold.remove(index)?.0, parks))
+    }
+
+    /// Finds the first message that waits to be parked early, or else for a probe. Neither kind delays the other.
+    fn first_on_hold(&self, parks: bool) -> Option<usize> {
+        let parks_early = self.breaker.early_park_at().is_some();
+        self.on_hold.iter().position(|(_, may_park)| (*may_park && parks_early) == parks)
     }
 
     fn early_park_at(&self) -> Option<Millis> {
-        self.on_hold.front().filter(|(_, may_park)| *may_park).and(self.breaker.early_park_at())
+        self.breaker.early_park_at().filter(|_| self.first_on_hold(true).is_some())
     }
 
     /// Takes messages off hold without a retry.
@@ -283,8 +288,8 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     pub(crate) fn next_wakeup(&self) -> Option<Millis> {
-        let probe = self.early_park_at().or(self.breaker.probe_at()).filter(|_| !self.on_hold.is_empty());
-        [probe, self.throttled_until, self.serial_deadline].into_iter().flatten().min()
+        let probe = self.breaker.probe_at().filter(|_| self.first_on_hold(false).is_some());
+        [probe, self.early_park_at(), self.throttled_until, self.serial_deadline].into_iter().flatten().min()
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -328,5 +333,24 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     pub(crate) fn lingers_until(&self, now: Millis) -> Option<Millis> {
         let until = *self.running.values().next_back()? + self.linger.gap();
         (now < until && self.small_batch() > 0 && self.mode() == BatchMode::Parallel).then_some(until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_without_a_key_does_not_delay_early_parking() {
+        let mut policy = HandlerPolicy::new(0, Millis(0));
+        for message in 0..OPEN_AT {
+            policy.breaker.failed(Millis(0), message, None, 1, 5);
+        }
+        policy.on_hold.extend([(0, false), (1, true), (2, true)]);
+        let mut released = vec![(0, policy.release(Millis(0)))];
+        while let Some(now) = policy.next_wakeup() {
+            released.push((now.0, policy.release(now)));
+        }
+        assert_eq!(released, [(0, Some((1, true))), (100, Some((0, false))), (1_000, Some((2, true)))]);
     }
 }
