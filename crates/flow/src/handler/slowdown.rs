@@ -25,8 +25,9 @@ pub(crate) struct Slowdown {
     letters_by_key: HashMap<OrderKey, usize>,
     /// The dead letters of the key that has most. They count as one.
     worst_key: usize,
-    /// When a call first went unanswered, and how many have.
-    unanswered: Option<(Millis, u32)>,
+    unanswered: u32,
+    /// The sum of the gaps that ended with an unanswered call. Time without work says nothing about an outage.
+    outage: Millis,
     /// When the next try may start, if the handler is slowed.
     next_try: Option<Millis>,
 }
@@ -53,11 +54,15 @@ impl Slowdown {
     /// Records a call that an operator must look up, whatever its key. Returns whether it begins a gap, which is as long as
     /// the outage so far.
     pub(crate) fn unanswered(&mut self, now: Millis, limit: u32) -> bool {
-        let (since, calls) = self.unanswered.get_or_insert((now, 0));
-        *calls += 1;
-        let (is_outage, gap) =
-            (*calls > tolerated_doubt(limit), Millis(now.0 - since.0).clamp(GAP, MAX_DELAY));
-        self.slow_if(is_outage, now + gap)
+        self.unanswered += 1;
+        if self.next_try.is_some_and(|at| at <= now) {
+            self.outage = self.outage + self.gap();
+        }
+        self.slow_if(self.unanswered > tolerated_doubt(limit), now + self.gap())
+    }
+
+    fn gap(&self) -> Millis {
+        self.outage.clamp(GAP, MAX_DELAY)
     }
 
     fn slow_if(&mut self, is_over_limit: bool, until: Millis) -> bool {
@@ -115,6 +120,17 @@ mod tests {
             (now, calls) = (next, calls + 1);
         }
         assert_eq!(calls, 48);
+    }
+
+    #[test]
+    fn a_quiet_night_is_no_part_of_an_outage() {
+        for in_the_evening in [1, 11] {
+            let (mut slowdown, morning) = (Slowdown::default(), Millis(36_000_000));
+            for now in [vec![Millis(0); in_the_evening], vec![morning; 20]].concat() {
+                slowdown.unanswered(now, 100);
+            }
+            assert_eq!(slowdown.next_try(), Some(morning + GAP));
+        }
     }
 
     #[test]
