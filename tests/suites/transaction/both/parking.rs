@@ -290,3 +290,15 @@ async fn an_ended_transaction_replaces_an_earlier_reason() {
     }
     std::assert_matches!(&letters(&database).await[..], [only] if only.has_reason(Reason::TransactionEnded));
 }
+
+#[tokio::test]
+async fn a_deploy_does_not_release_what_the_caller_of_apply_may_have_overtaken() {
+    let database = new_database().await;
+    for builder in [Message::builder().key("address-7"), Message::builder()] {
+        let id = letters(&database).await.len().to_string();
+        let message = builder.header("event_id", id).payload("?").build();
+        assert_eq!(apply::<Decodes>(&database.pool, &message).await.unwrap(), Disposition::Parked);
+    }
+    let letters = letters(&database).await;
+    assert!(letters.iter().all(|letter| letter.awaits_deploy == letter.message_key.is_none()), "{letters:?}");
+}

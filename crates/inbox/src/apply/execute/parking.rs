@@ -5,12 +5,12 @@ use crate::api::{Inbox, Store};
 use crate::apply::cause::{
     Gap, ParkCause, blocked, collision, form_conflict, late, resent, version_conflict,
 };
-use crate::apply::{ParkedMessage, park};
+use crate::apply::{Origin, ParkedMessage, park};
 use crate::calls;
 use crate::db::{ConsumerId, executable};
 use crate::failure::{Failure, FailureKind, Reason, report};
 use crate::waiting::versions;
-use handstamp_flow::{Prospect, StepResult, TransactionMachine};
+use handstamp_flow::{Order, Prospect, StepResult, TransactionMachine};
 
 impl<DB: Store> Executor<'_, DB> {
     pub(super) async fn park(
@@ -48,7 +48,11 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let order_key = order_key.filter(|_| holds);
         let mut letter = park_cause.letter(self.context, &self.members[index], consumer, order_key, sequence);
-        if rule.awaits_deploy(letter.reason.prospect(false, letter.key.is_some())) {
+        // The caller of `apply` keeps a key's order, and goes on to its next message.
+        let is_overtaken = matches!(self.context.batch.origin, Origin::Direct)
+            && self.handler.spec.options.order != Order::None
+            && self.members[index].message.ordering_key().is_some();
+        if rule.awaits_deploy(letter.reason.prospect(false, letter.key.is_some())) && !is_overtaken {
             letter.failed_build = Some(executable::current().await);
         }
         let written = park::write_blocking(inbox.transaction(), &letter).await;
