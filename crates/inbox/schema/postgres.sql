@@ -2553,6 +2553,11 @@ DECLARE
 BEGIN
     IF NOT (has_table_privilege('handstamp.dead_letters'::regclass, 'UPDATE')
             AND has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE')) THEN RETURN; END IF;
+    IF if_absent THEN
+        -- As `supersede_parked`.
+        UPDATE handstamp.dead_letters SET failed_build = NULL
+        WHERE consumer = target AND timer_name = of_name AND closed_at IS NULL AND (failed_build IS NOT NULL) IS TRUE;
+    END IF;
     ids := ARRAY(SELECT id FROM handstamp.dead_letters
                  WHERE consumer = target AND timer_name = of_name AND closed_at IS NULL
                    AND ((replay_at IS NOT NULL OR failed_build IS NOT NULL) AND taken = 0 AND failure_job IS NULL

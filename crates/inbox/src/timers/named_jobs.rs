@@ -6,7 +6,7 @@ use super::timing::Timing;
 use crate::db::{Session, Syntax, Value, expand};
 use crate::jobs::{JobState, JobStatus};
 use crate::waiting::job_state::JOB_STATE;
-use crate::waiting::transitions::withdraw_job;
+use crate::waiting::transitions::{supersede_parked, withdraw_job};
 
 /// The counterpart of PostgreSQL's routine `timer_jobs`.
 const JOBS_ON_SQLITE: &str = "
@@ -34,6 +34,9 @@ pub(super) async fn withdraw(
         return session
             .fetch("SELECT * FROM handstamp.withdraw_timer_jobs($1, $2, $4 = 1, $3 = 1)", &values)
             .await;
+    }
+    if if_absent {
+        supersede_parked(session, consumer, name).await?;
     }
     let select = expand!(
         "SELECT json_array(id, consumer, hex(order_key), hex(substr(headers, 13, 4100))) FROM {jobs}

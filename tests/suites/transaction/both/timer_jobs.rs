@@ -4,11 +4,12 @@ use handstamp::testing::{advance_timers, run_pending};
 use handstamp::{
     BoxError, Inbox, Job, JobCancellation, JobState, Json, Timer, TimerName, Worker, idempotent, postpone,
 };
-use handstamp_inbox::waiting::transitions::{retry_later, set_running};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::waiting::transitions::{mark_dead, retry_later, set_running};
 
 use super::handlers::record;
 use super::timers::{HOUR, OUTBOX};
-use super::{Store, effects, new_database, number};
+use super::{Store, effects, execute, new_database, number};
 use crate::database::Database;
 
 #[idempotent(consumer = "expiries", key = job_id)]
@@ -107,4 +108,25 @@ async fn a_job_may_set_or_cancel_its_own_name() {
         advance_timers(&database.pool, HOUR).await.unwrap();
         assert_eq!(run(&database).await, expected);
     }
+}
+
+#[tokio::test]
+async fn a_job_that_waits_for_a_deploy_neither_outlives_its_name_nor_swallows_a_timer() {
+    let parked = async || {
+        let (database, _) = fired("waits").await;
+        mark_dead(&database.pool, 1.into(), Reason::Decode, "unreadable", 1, None).await.unwrap();
+        execute(&database, "UPDATE {dead_letters} SET failed_build = 1 WHERE replay_at IS NULL").await;
+        assert_eq!(number(&database, "SELECT count(failed_build) FROM {dead_letters}").await, 1);
+        database
+    };
+    let database = parked().await;
+    assert_eq!(cancel(&database).await, JobCancellation::Cancelled);
+    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 0);
+
+    let database = parked().await;
+    schedule(&database, timer("next").if_absent()).await;
+    let left = "SELECT count(*) FROM {dead_letters} WHERE closed_at IS NULL AND failed_build IS NULL";
+    assert_eq!(number(&database, left).await, 1);
+    advance_timers(&database.pool, HOUR).await.unwrap();
+    assert_eq!(run(&database).await, ["next"]);
 }

@@ -94,3 +94,16 @@ pub(crate) async fn withdraw_job(
         .await?;
     wake_head(session, consumer, order_key).await
 }
+
+/// Keeps a deploy from releasing the parked jobs of a timer's name, on SQLite, because a new timer has taken their place.
+pub(crate) async fn supersede_parked(
+    session: &mut dyn Session,
+    consumer: &str,
+    name: &str,
+) -> sqlx::Result<()> {
+    const SUPERSEDE: &str = "
+        UPDATE handstamp.dead_letters {indexed dead_letters_timer} SET failed_build = NULL
+        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND timer_name = $2 AND closed_at IS NULL
+        RETURNING ''";
+    session.fetch(SUPERSEDE, &[consumer.into(), name.into()]).await.map(drop)
+}
