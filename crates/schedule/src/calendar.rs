@@ -59,6 +59,16 @@ impl Calendar {
         self.following(Occurrence { at: time, local: 0 })
     }
 
+    /// Returns the milliseconds between two periods, unless a cron expression decides.
+    #[must_use]
+    pub fn interval(&self) -> Option<i64> {
+        match self.0 {
+            Periods::Every(interval) => Some(interval),
+            #[cfg(feature = "cron")]
+            Periods::Cron(_) => None,
+        }
+    }
+
     fn following(&self, last: Occurrence) -> Occurrence {
         match &self.0 {
             Periods::Every(interval) => Occurrence { at: last.at + interval, local: 0 },

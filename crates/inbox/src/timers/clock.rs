@@ -7,8 +7,8 @@ use sqlx::Pool;
 use tracing::warn;
 
 use super::declarations::Declaration;
-use super::write::{self, period_id};
-use crate::db::{SqlxSession, Timed as _, acquire, sql};
+use super::write;
+use crate::db::{Fragments, SqlxSession, Timed as _, acquire, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_schedule::Schedule;
@@ -20,13 +20,19 @@ const REPEATED_MS: i64 = 3 * 3_600_000;
 /// The longest that a schedule must be seen ahead, and the longest time between two checks.
 const PATIENCE: Duration = Duration::from_hours(1);
 
+/// Moves timers to `$4` or less than `$6` after it. The first 14 characters of a period's id are its time.
+const MOVE: &str = "
+    UPDATE handstamp.timers SET next_ms = {moved}, local_ms = $5, event_id = {id_time} || substr(event_id, 15)
+    WHERE consumer = $1 AND due_ms = {repeats} AND schedule = $2 AND next_ms > $3 AND ahead_ms = 0";
+const MOVED: Fragments = &[("moved", "($4 + (next_ms - $4) % $6)")];
+
 /// Since when each consumer's schedules have been seen ahead of the clock.
 pub type SeenAhead = BTreeMap<(i16, String), Instant>;
 
 /// Moves these consumers' repeating timers to the next period by the database's clock, if they are over a period beyond it. Returns
 /// when to check again.
 ///
-/// The clock may instead be behind for a moment, so a timer first waits for a period. A handler that takes `Period` has run the periods
+/// The clock may instead be behind for a moment, so a timer first waits for a period. A handler that takes `Period` may have run the periods
 /// in between, so its timers only get a warning.
 pub async fn recover<DB: TransactionStore>(
     pool: &Pool<DB>,
@@ -66,7 +72,8 @@ pub async fn recover<DB: TransactionStore>(
         if takes_period {
             warn!(
                 consumer,
-                seconds, "a schedule ran periods early while the clock was ahead, and waits for the next one"
+                seconds,
+                "a schedule is far ahead of the clock, and waits because its handler may have run the periods in between"
             );
             continue;
         }
@@ -80,20 +87,24 @@ pub async fn recover<DB: TransactionStore>(
         }
         warn!(consumer, seconds, "bringing a schedule forward, because the clock was ahead");
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-        // The first 14 characters of a period's id are its time.
-        sql("
-            UPDATE handstamp.timers SET next_ms = $4, local_ms = $5, event_id = substr($6, 1, 14) || substr(event_id, 15)
-            WHERE consumer = $1 AND due_ms = {repeats} AND schedule = $2 AND next_ms > $3 AND ahead_ms = 0")
-        .persistent(false)
-        .bind(id)
-        .bind(schedule.as_str())
-        .bind(following)
-        .bind(next.at)
-        .bind(next.local)
-        .bind(period_id("", next.at).as_str())
-        .execute(transaction.connection())
-        .timed::<DB>(STEP)
-        .await?;
+        // An interval keeps its phase. If the clock is behind instead, its periods then have the ids of those that have run.
+        let (earliest, step) = calendar.interval().map_or((next.at, 1), |interval| (now + 1, interval));
+        sql(expand!(MOVE, MOVED, &[("id_time", "substr(handstamp.uuid_at({moved}), 1, 14)")]))
+            .sqlite(expand!(
+                MOVE,
+                MOVED,
+                &[("id_time", "printf('%08x-%04x-', {moved} >> 16, {moved} & 65535)")]
+            ))
+            .persistent(false)
+            .bind(id)
+            .bind(schedule.as_str())
+            .bind(following)
+            .bind(earliest)
+            .bind(next.local)
+            .bind(step)
+            .execute(transaction.connection())
+            .timed::<DB>(STEP)
+            .await?;
         transaction.commit().await?;
     }
     Ok(next_check)

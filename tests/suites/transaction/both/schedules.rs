@@ -450,6 +450,8 @@ async fn a_schedule_that_a_wrong_clock_left_ahead_resumes_unless_its_periods_hav
     let ahead = "UPDATE {timers} SET next_ms = next_ms + 7200000, declared_until = declared_until + 7200000";
     execute(&database, ahead).await;
     let periods = "SELECT max(next_ms) FROM {timers}";
+    let phases = "SELECT min(next_ms) % 1000 FROM {timers}";
+    let phase = number(&database, phases).await;
     let (ticks, next_period) = (effects(&database).await.len(), number(&database, periods).await);
     eventually(WAIT_TIMEOUT, async || {
         handstamp_tests::reached(effects(&database).await.len().min(ticks + 3), ticks + 3)
@@ -457,6 +459,7 @@ async fn a_schedule_that_a_wrong_clock_left_ahead_resumes_unless_its_periods_hav
     .await;
     worker.stop().await.unwrap();
     assert_eq!(number(&database, periods).await, next_period);
+    assert_eq!(number(&database, phases).await, phase);
 }
 
 #[tokio::test]
