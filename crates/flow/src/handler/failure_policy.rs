@@ -14,7 +14,7 @@ pub enum OnFailure {
     Stop,
 }
 
-/// A handler's failure options. Stating an option's default changes nothing.
+/// A handler's failure options. Each option changes only its own fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailurePolicy {
     /// How often a message is tried before `on_failure` applies.

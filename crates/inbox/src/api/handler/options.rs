@@ -187,7 +187,7 @@ impl Options {
         self
     }
 
-    /// Pauses the consumer after it parks this many messages out of at most twice as many. 0 disables the limit.
+    /// Sets how many dead letters in a row slow the consumer, and how many unrecorded calls pause it. 0 disables both.
     #[must_use]
     pub const fn park_limit(mut self, messages: u32) -> Self {
         self.failures.park_limit = if messages == 0 { None } else { Some(messages) };
