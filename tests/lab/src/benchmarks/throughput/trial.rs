@@ -16,6 +16,8 @@ use super::variant::{Program, Variant};
 
 /// As many as there are partitions.
 pub const LANES: &str = "--lanes=6";
+/// Includes Spring's warm-up.
+const STARTED_WITHIN: Duration = Duration::from_mins(4);
 /// How long a consumer may take: 20 messages a second.
 const SLOWEST: Duration = Duration::from_millis(50);
 /// How long offsets may take to be committed after the last message.
@@ -70,8 +72,7 @@ pub async fn run(variant: &Variant, feed: &Feed, spring: Option<&Path>, round: u
             (spring::start(jar, listener, variant.connections, (feed, &group), &database)?, true, true)
         }
     };
-    let reading =
-        until_finished(&member, Duration::from_mins(1) + SLOWEST * u32::try_from(messages)?).await?;
+    let reading = until_finished(&member, STARTED_WITHIN + SLOWEST * u32::try_from(messages)?).await?;
     if reads_kafka {
         all_committed(&group, feed).await?;
     }

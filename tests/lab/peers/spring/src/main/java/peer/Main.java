@@ -1,6 +1,10 @@
 package peer;
 
 import java.io.IOException;
+import java.lang.management.CompilationMXBean;
+import java.lang.management.ManagementFactory;
+import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.springframework.beans.factory.annotation.Value;
@@ -12,9 +16,13 @@ import org.springframework.kafka.annotation.KafkaListener;
 import org.springframework.kafka.config.KafkaListenerEndpointRegistry;
 import org.springframework.kafka.listener.MessageListenerContainer;
 
-/** Reads the topic twice with the listener that `--listener` names. The first pass only warms up the JIT compiler. */
+/** Reads the topic with the listener that `--listener` names until the JIT compiler is idle, and then once more to measure it. */
 @SpringBootApplication(proxyBeanMethods = false)
 public class Main {
+    /** The compiler shares the cores with the listener, so a pass is warm if it compiles for at most this share of its time. */
+    private static final double IDLE_SHARE = 0.05;
+    private static final Duration MAX_WARM_UP = Duration.ofMinutes(3);
+
     private final Wallet wallet;
     /** How many threads get partitions. */
     private final int readers;
@@ -47,15 +55,22 @@ public class Main {
                 .getListenerContainer(context.getEnvironment().getRequiredProperty("listener"));
         Main main = context.getBean(Main.class);
 
-        main.read(listener, group + "-warm-up", records);
-        listener.stop();
         JdbcTemplate jdbc = context.getBean(JdbcTemplate.class);
-        List.of("TRUNCATE effects, processed_messages", "UPDATE accounts SET balance = 0", "VACUUM FULL accounts", "CHECKPOINT")
-                .forEach(jdbc::execute);
-        System.out.println("finished " + main.read(listener, group, records));
+        CompilationMXBean compiler = ManagementFactory.getCompilationMXBean();
+        Instant deadline = Instant.now().plus(MAX_WARM_UP);
+        boolean isWarm = false;
+        for (int round = 0; !isWarm && Instant.now().isBefore(deadline); round++) {
+            long compiled = compiler.getTotalCompilationTime();
+            Duration took = main.read(listener, group + "-warm-up-" + round, records).duration();
+            isWarm = compiler.getTotalCompilationTime() - compiled <= IDLE_SHARE * took.toMillis();
+            listener.stop();
+            List.of("TRUNCATE effects, processed_messages", "UPDATE accounts SET balance = 0", "VACUUM FULL accounts", "CHECKPOINT")
+                    .forEach(jdbc::execute);
+        }
+        System.out.println("finished " + main.read(listener, group, records).measurements());
     }
 
-    private String read(MessageListenerContainer listener, String group, long records) throws IOException, InterruptedException {
+    private Pass read(MessageListenerContainer listener, String group, long records) throws InterruptedException {
         pass = new Pass(records);
         listener.getContainerProperties().setGroupId(group);
         // The clock must not run while the threads join the group one by one.
@@ -65,6 +80,6 @@ public class Main {
             Thread.sleep(50);
         }
         listener.resume();
-        return pass.measurements();
+        return pass;
     }
 }

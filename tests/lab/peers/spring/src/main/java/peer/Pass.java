@@ -36,6 +36,11 @@ final class Pass {
         }
     }
 
+    /** Waits for the last record, and returns the time since the first. */
+    Duration duration() {
+        return Duration.ofNanos(last.join().nanos() - first.get().nanos());
+    }
+
     /** Waits for the last record, and returns the lab's `Measurements` as JSON. */
     String measurements() throws IOException {
         Reading end = last.join();
