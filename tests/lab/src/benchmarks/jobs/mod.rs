@@ -17,6 +17,7 @@ use super::output::{Output, Table};
 use super::statistics::median;
 use crate::services;
 
+const CONCURRENT: &str = "handstamp, workers = 18";
 const BATCHED: &str = "handstamp, batch = 500";
 
 #[derive(Debug, Args)]
@@ -75,6 +76,9 @@ struct Results {
     /// handstamp's backlog rate with default options, against this queue's.
     #[serde(skip_serializing_if = "Option::is_none")]
     backlog_ratio: Option<f64>,
+    /// The same with `workers = 18`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    concurrent_backlog_ratio: Option<f64>,
     /// The same with `batch = 500`.
     #[serde(skip_serializing_if = "Option::is_none")]
     batched_backlog_ratio: Option<f64>,
@@ -116,6 +120,7 @@ async fn compare(arguments: &Arguments) -> Result<()> {
         "queue",
         "backlog/s",
         "default ÷ this",
+        "concurrent ÷ this",
         "batched ÷ this",
         "calls/s",
         "peak MB",
@@ -131,6 +136,7 @@ async fn compare(arguments: &Arguments) -> Result<()> {
             results.queue.to_owned(),
             cell(results.backlog_per_second, 0),
             cell(results.backlog_ratio, 2),
+            cell(results.concurrent_backlog_ratio, 2),
             cell(results.batched_backlog_ratio, 2),
             cell(results.calls_per_second, 0),
             cell(results.calls_peak_mb, 0),
@@ -145,6 +151,9 @@ async fn compare(arguments: &Arguments) -> Result<()> {
 
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
     let mut queues = vec![JobQueue::handstamp(["credit", "call"])?];
+    if arguments.selects(Measurement::Backlog) {
+        queues.push(JobQueue { name: CONCURRENT, ..JobQueue::handstamp(["concurrent-credit", "call"])? });
+    }
     if arguments.selects(Measurement::Backlog) || arguments.selects(Measurement::Calls) {
         queues.push(JobQueue { name: BATCHED, ..JobQueue::handstamp(["batched-credit", "batched-call"])? });
     }
@@ -174,7 +183,8 @@ async fn measure(queue: &JobQueue, arguments: &Arguments, is_ours: bool) -> Resu
         results.backlog_per_second = Some(credits.applied_per_second);
         results.submitted_per_second = Some(credits.submitted_per_second);
     }
-    if arguments.selects(Measurement::Calls) {
+    // The calls of the default row already have many workers.
+    if arguments.selects(Measurement::Calls) && queue.name != CONCURRENT {
         let calls = Trial::new(queue, Kind::Call).await?.backlog(jobs / 4).await?;
         results.calls_per_second = Some(calls.applied_per_second);
         results.calls_peak_mb = Some(calls.peak_mb);
@@ -196,11 +206,13 @@ fn medians(queue: &'static str, rounds: &[Results]) -> Results {
             rounds.iter().filter(|results| results.queue == name).map(|results| results.backlog_per_second),
         )
     };
+    let ratio = |name| backlog(name).zip(backlog(queue)).map(|(ours, theirs)| ours / theirs);
     Results {
         queue,
         backlog_per_second: backlog(queue),
-        backlog_ratio: backlog("handstamp").zip(backlog(queue)).map(|(ours, theirs)| ours / theirs),
-        batched_backlog_ratio: backlog(BATCHED).zip(backlog(queue)).map(|(ours, theirs)| ours / theirs),
+        backlog_ratio: ratio("handstamp"),
+        concurrent_backlog_ratio: ratio(CONCURRENT),
+        batched_backlog_ratio: ratio(BATCHED),
         calls_per_second: median(own().map(|results| results.calls_per_second)),
         calls_peak_mb: median(own().map(|results| results.calls_peak_mb)),
         submitted_per_second: median(own().map(|results| results.submitted_per_second)),

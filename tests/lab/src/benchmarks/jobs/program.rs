@@ -34,6 +34,8 @@ enum Action {
 pub enum Kind {
     /// Two statements.
     Credit,
+    /// The same with `workers`.
+    ConcurrentCredit,
     /// The same with `batch`.
     BatchedCredit,
     /// The two statements, after an external call of 100 ms.
@@ -56,6 +58,12 @@ struct Credit {
 async fn credit(Json(job): Json<Credit>, conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query(CREDIT).bind(1_i64).bind(job.account_id).execute(&mut *conn).await?;
     sqlx::query(RECORD).bind(job.n.to_string()).bind(job.account_id).bind(1_i64).execute(conn).await.map(drop)
+}
+
+// Handlers may use all but two of the pool's connections.
+#[idempotent(consumer = "credits", key = header("event_id"), workers = 18)]
+async fn concurrent_credit(job: Json<Credit>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    credit(job, conn).await
 }
 
 #[idempotent(consumer = "credits", key = header("event_id"), batch = 500)]
@@ -97,6 +105,9 @@ pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> 
     match (action, kind) {
         (Action::Submit, _) => submit(&pool, kind, silent).await,
         (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
+        (Action::Work, Kind::ConcurrentCredit) => {
+            Ok(Worker::builder(pool).consume_enqueued::<concurrent_credit>().run().await?)
+        }
         (Action::Work, Kind::BatchedCredit) => {
             Ok(Worker::builder(pool).consume_enqueued::<batched_credit>().run().await?)
         }
