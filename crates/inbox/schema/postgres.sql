@@ -938,6 +938,8 @@ END $function$;
 --
 -- `of_topic` is null if progress is not tracked. Otherwise the progress row must cover `acknowledged` and `relied`, and
 -- must not have the message's offset. `lock_ms` replaces the lock timeout once the key is claimed.
+--
+-- `job` is the row of a leased job, which must pass the test of `count_runnable` with `tried`. Nothing else holds it back.
 CREATE OR REPLACE FUNCTION handstamp.claim_one(
     of_name text,
     definition text,
@@ -956,7 +958,9 @@ CREATE OR REPLACE FUNCTION handstamp.claim_one(
     of_offset bigint,
     acknowledged bigint,
     relied int8multirange,
-    lock_ms text
+    lock_ms text,
+    job bigint DEFAULT NULL::bigint,
+    tried integer DEFAULT NULL::integer
 )
  RETURNS text[]
  LANGUAGE plpgsql
@@ -975,21 +979,29 @@ BEGIN
         lock_ms := set_config('handstamp.unit_was_busy', 'on', true);
         RETURN NULL;
     END IF;
-    -- A duplicate is checked again, because it may have waited for a transaction that processed this offset.
+    -- A duplicate is checked again, because it may have waited for a transaction that processed this offset or row.
     LOOP
-        SELECT id INTO owner FROM handstamp.consumers c
-        WHERE name = of_name AND key_definition = definition
-          AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY (order_keys))
-          AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
-                          WHERE d.consumer = c.id AND d.event_key = claim_one.event_key
-                            AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
-          AND (of_topic IS NULL OR (
-              SELECT cluster = of_cluster AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged
-                     AND passed <= of_offset AND NOT ahead @> of_offset
-                     AND (isempty(relied) OR ahead + int8multirange(int8range(NULL, next)) @> relied)
-              FROM handstamp.progress
-              WHERE consumer = id AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
-              ORDER BY partition DESC LIMIT 1));
+        IF job IS NOT NULL THEN
+            SELECT id INTO owner FROM handstamp.consumers
+            WHERE name = of_name AND key_definition = definition
+              AND (SELECT closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
+                          AND (taken > 0 OR replay_at <= now())
+                   FROM handstamp.dead_letters d WHERE d.id = job);
+        ELSE
+            SELECT id INTO owner FROM handstamp.consumers c
+            WHERE name = of_name AND key_definition = definition
+              AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY (order_keys))
+              AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
+                              WHERE d.consumer = c.id AND d.event_key = claim_one.event_key
+                                AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
+              AND (of_topic IS NULL OR (
+                  SELECT cluster = of_cluster AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged
+                         AND passed <= of_offset AND NOT ahead @> of_offset
+                         AND (isempty(relied) OR ahead + int8multirange(int8range(NULL, next)) @> relied)
+                  FROM handstamp.progress
+                  WHERE consumer = id AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
+                  ORDER BY partition DESC LIMIT 1));
+        END IF;
         IF NOT FOUND THEN RETURN NULL; END IF;
         EXIT WHEN NOT is_new;
         IF by_day THEN
@@ -1002,7 +1014,7 @@ BEGIN
             ON CONFLICT DO NOTHING;
         END IF;
         is_new := FOUND;
-        EXIT WHEN is_new OR of_topic IS NULL;
+        EXIT WHEN is_new OR coalesce(of_offset, job) IS NULL;
     END LOOP;
     RETURN ARRAY[owner::text, is_new::text, pg_current_xact_id()::text, current_setting('transaction_isolation'),
                  CASE WHEN lock_ms IS NULL THEN current_setting('lock_timeout') ELSE set_config('lock_timeout', lock_ms, true) END,
@@ -1287,6 +1299,21 @@ BEGIN
     END LOOP;
     -- After 20 bytes, an array's binary form has each element's length and bytes.
     RETURN substr(array_send(parts), 21);
+END $function$;
+
+-- Deletes leases, and returns false at the first whose token has changed. Called by `calls::delete`.
+CREATE OR REPLACE FUNCTION handstamp.end_calls(effects bytea[], tokens bigint[])
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+AS $function$
+BEGIN
+    FOR lease IN 1..cardinality(effects) LOOP
+        DELETE FROM handstamp.leases WHERE effect = effects[lease] AND token = tokens[lease];
+        IF NOT FOUND THEN RETURN false; END IF;
+    END LOOP;
+    RETURN true;
 END $function$;
 
 -- Returns the rows, timers and inbox keys that are stored under these jobs' ids or digests. Called by `comparison::find`,
@@ -1632,7 +1659,8 @@ BEGIN
                                     ARRAY[new_anchor], ARRAY[ARRAY['{}', '{}', applied]::text], true);
 END $function$;
 
--- The guard of a transaction that applies waiting rows. It closes them as `handstamp.close_held` does.
+-- The guard of a transaction that applies waiting rows. It closes them as `handstamp.close_held` does, which a single
+-- stored row without an order key does not need.
 --
 -- HS004: one of them is no longer open.
 CREATE OR REPLACE FUNCTION handstamp.guard_rows(
@@ -1645,11 +1673,18 @@ CREATE OR REPLACE FUNCTION handstamp.guard_rows(
 )
  RETURNS void
  LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
 AS $function$
 BEGIN
     IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid THEN
         RAISE 'the handler ended its inbox transaction' USING ERRCODE = 'HS001';
-    ELSIF NOT handstamp.close_held(letters, outcomes, kept, lease, stopped) THEN
+    END IF;
+    IF cardinality(letters) = 1 AND cardinality(kept) = 0 THEN
+        DELETE FROM handstamp.dead_letters
+        WHERE id = letters[1] AND (reason = 'stored' AND order_key IS NULL AND closed_at IS NULL) IS TRUE;
+    END IF;
+    IF NOT (FOUND OR handstamp.close_held(letters, outcomes, kept, lease, stopped)) THEN
         RAISE 'a waiting message was closed during the inbox transaction' USING ERRCODE = 'HS004';
     END IF;
     stopped := set_config('lock_timeout', '0', true) || set_config('client_connection_check_interval', '0', true);

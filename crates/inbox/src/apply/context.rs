@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
-use super::Batch;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
+use super::{Batch, Origin, WaitingOrigin};
 use crate::api::Store;
 use crate::api::effects::PendingOutput;
 use crate::calls::Lease;
@@ -84,6 +84,8 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
                 && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),
             start: self.start,
             units: self.units.shared(),
+            job: self.batch.waiting().and_then(WaitingOrigin::only_job),
+            checks_server: matches!(self.batch.origin, Origin::Queue(_)),
             messages,
         }
     }

@@ -9,6 +9,7 @@ use crate::api::{HandlerSpec, Store};
 use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
 use crate::transaction::Connections;
+use crate::transaction::claim::{Claim, LeasedJob};
 use crate::transaction::guard::Closing;
 use crate::waiting::may_run::LeaseToken;
 use crate::waiting::order_keys::{self, OrderDigest};
@@ -133,12 +134,23 @@ impl WaitingOrigin {
         self.rows.iter().map(|row| row.id).collect()
     }
 
+    /// Returns its only row if that is a leased job, which the claim can then check.
+    pub(super) fn only_job(&self) -> Option<LeasedJob> {
+        match (&self.rows[..], self.tenure) {
+            ([row @ BatchRow { submitted_at: Some(_), .. }], Tenure::Leased(_)) => {
+                Some(row.token.of_job(row.id))
+            }
+            _ => None,
+        }
+    }
+
     /// Fails with `Superseded` if an operator or another worker has changed one of the rows since it was read, or
     /// has made their unit back off.
     pub(super) async fn check<DB: Store>(
         &self,
         connection: &mut DB::Connection,
         consumer: ConsumerId,
+        claim: &Claim,
     ) -> Result<(), Failure> {
         let tokens: Vec<_> = self.rows.iter().map(|row| row.token).collect();
         if self.tenure == Tenure::Unchecked {
@@ -146,7 +158,8 @@ impl WaitingOrigin {
         }
         let first = &self.rows[0];
         let may_back_off = first.has_failed && first.route == Some(Route::Waiting);
-        let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens).await?
+        let may_run = (claim.has_checked_job
+            || may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens).await?)
             && !(may_back_off && may_run::backs_off::<DB>(connection, consumer, first.id).await?);
         may_run.ok_or_else(superseded)
     }

@@ -199,14 +199,15 @@ pub(crate) async fn delete<DB: TransactionStore>(
     connection: &mut DB::Connection,
     leases: &[Lease],
 ) -> Result<bool, Failure> {
-    let deleted = sql("
-        DELETE FROM handstamp.leases WHERE effect = ANY ($1) AND (effect, token) IN (SELECT * FROM unnest($1, $2::int8[]))")
-    .bind_list(leases.iter().map(|lease| &lease.effect[..]).collect::<Vec<_>>())
-    .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
-    .execute(connection)
-    .timed::<DB>("releasing a lease")
-    .await?;
-    Ok(deleted == leases.len() as u64)
+    // `take` locks them in this order too.
+    let mut leases = leases.to_vec();
+    leases.sort_unstable_by_key(|lease| lease.effect);
+    sql("SELECT handstamp.end_calls($1, $2)")
+        .bind_list(leases.iter().map(|lease| &lease.effect[..]).collect::<Vec<_>>())
+        .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
+        .fetch_one(connection)
+        .timed::<DB>("releasing a lease")
+        .await
 }
 
 fn milliseconds(duration: Duration) -> i64 {

@@ -102,6 +102,7 @@ macro_rules! include_migrations {
             "0082_repeated_jobs"
             "0083_builds"
             "0084_slowdowns"
+            "0085_leased_rows"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -97,6 +97,17 @@ pub struct ClaimRequest<'a> {
     pub messages: &'a [ClaimItem<'a>],
     /// The shared locks to take in the same round trip, if they are free.
     pub units: Option<UnitLocks>,
+    /// Set if its only message is a leased job, which has no order keys and ignores final answers.
+    pub job: Option<LeasedJob>,
+    /// Whether the result needs [`Claim::server_started_ms`].
+    pub checks_server: bool,
+}
+
+/// A job's row, and the token that the row had when it was leased.
+#[derive(Clone, Copy, Debug)]
+pub struct LeasedJob {
+    pub id: i64,
+    pub token: i32,
 }
 
 impl ClaimRequest<'_> {
@@ -175,7 +186,9 @@ pub struct Claim {
     pub answered: Vec<Vec<u8>>,
     /// Whether it has locked the request's units.
     pub has_entered_units: bool,
-    /// When the server started, if the database has one. A claim of Kafka records may omit it.
+    /// Whether it has found that the request's job may still run.
+    pub has_checked_job: bool,
+    /// When the server started, if the database has one and the request asks.
     pub server_started_ms: Option<i64>,
 }
 

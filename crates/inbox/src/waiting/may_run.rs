@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | The searches in `dispatch`, and the routine `poll` | Which rows are due, to suggest them | A row may run before it is due |
 //! | [`may_follow`], `close_applied`, and the routine `close_held` | Whether a row may run under its predecessor's lease | A new condition also applies to successors |
-//! | [`are_unchanged`], [`backs_off`], and the routine `count_runnable` | Whether a lease still holds | A new condition must stop leased rows |
+//! | [`are_unchanged`], [`backs_off`], and the routines `count_runnable` and `claim_one` | Whether a lease still holds | A new condition must stop leased rows |
 //!
 //! A routine changes with a new migration. `schema/postgres.sql` has the current ones.
 
@@ -16,6 +16,7 @@ use super::{STOPPED, WaitingRow};
 use crate::db::{ConsumerId, Fragments, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
+use crate::transaction::claim::LeasedJob;
 use handstamp_flow::waiting::WaitingState;
 
 /// Conditions on the row `d` of the consumer `:consumer`.
@@ -109,6 +110,10 @@ pub(crate) struct LeaseToken(i32);
 impl LeaseToken {
     pub(crate) fn of(row: &WaitingRow) -> Self {
         Self(row.replays + row.overtaken)
+    }
+
+    pub(crate) fn of_job(self, id: i64) -> LeasedJob {
+        LeasedJob { id, token: self.0 }
     }
 }
 

@@ -28,6 +28,7 @@ mod follow_up;
 mod grace;
 mod hidden_errors;
 mod idle_transactions;
+mod job_claims;
 mod key_order;
 mod leases;
 mod limited_calls;

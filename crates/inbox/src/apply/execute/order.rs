@@ -51,7 +51,7 @@ impl<DB: Store> Executor<'_, DB> {
         if let Some(waiting) = batch.waiting() {
             // A call that was made is recorded, even if its replay was cancelled meanwhile.
             if !matches!(self.phase, CallPhase::Made(_)) {
-                waiting.check::<DB>(connection, consumer).await?;
+                waiting.check::<DB>(connection, consumer, claim).await?;
             }
             if claim.uses_snapshot {
                 transitions::lock_for_closing::<DB>(connection, &waiting.ids()).await?;

@@ -175,6 +175,7 @@ async fn claim_any(
         rows,
         uses_snapshot: uses_snapshot(&row)?,
         has_entered_units: request.units.is_some() && row.try_get("has_entered")?,
+        has_checked_job: false,
         server_started_ms: claimed.started_ms,
     };
     Ok((claimed, claim))

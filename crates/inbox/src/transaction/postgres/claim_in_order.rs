@@ -54,6 +54,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow) -> sqlx::Result<(Claimed, Claim
         rows: expected_rows(request),
         uses_snapshot: uses_snapshot(row)?,
         has_entered_units: request.units.is_some(),
+        has_checked_job: false,
         server_started_ms: claimed.started_ms,
     };
     Ok((claimed, claim))

@@ -48,8 +48,9 @@ impl NextTransaction {
         let (arguments, Millis(patience), Millis(usual)) =
             (arguments(request), PATIENCE.min(lock_timeout), lock_timeout);
         // The guard has just checked that the row covers what was acknowledged, and the next guard checks it again.
-        let script =
-            format!("; {begin}; SET LOCAL lock_timeout = {patience}; {arguments}, '0', '{{}}', '{usual}')");
+        let script = format!(
+            "; {begin}; SET LOCAL lock_timeout = {patience}; {arguments}, '0', '{{}}', '{usual}', NULL, NULL)"
+        );
         (script, Self { begin, arguments, row: None })
     }
 }
@@ -75,9 +76,10 @@ pub(super) async fn claim(
         _ => (0, "{}".to_owned()),
     };
     script.extend(begin.into_iter().flat_map(|begin| [begin, "; "]));
-    let _ = write!(script, "{arguments}, '{acknowledged}', '{relied}', NULL)");
-    // A partition's progress row shows lost commits.
-    script.extend([", ", STARTED_MS].into_iter().filter(|_| request.partitions.is_empty()));
+    let [job, token] =
+        [request.job.map(|job| job.id), request.job.map(|job| job.token.into())].map(literal::number);
+    let _ = write!(script, "{arguments}, '{acknowledged}', '{relied}', NULL, {job}, {token})");
+    script.extend([", ", STARTED_MS].into_iter().filter(|_| request.checks_server));
     let rows = connection.fetch_all(AssertSqlSafe(script)).await?;
     read(rows.last().ok_or(sqlx::Error::RowNotFound)?, request)
 }
@@ -125,7 +127,8 @@ fn read(row: &PgRow, request: &ClaimRequest<'_>) -> sqlx::Result<Option<(Claimed
         rows: expected_rows(request),
         uses_snapshot: !isolation.starts_with("read"),
         has_entered_units: request.units.is_some(),
-        server_started_ms: request.partitions.is_empty().then(|| row.try_get(1)).transpose()?,
+        has_checked_job: request.job.is_some(),
+        server_started_ms: request.checks_server.then(|| row.try_get(1)).transpose()?,
     };
     Ok(Some((
         Claimed { xid, lock_timeout, deadlock_timeout, started_ms: claim.server_started_ms, batch: None },

@@ -84,6 +84,7 @@ impl ClaimStore for Sqlite {
             rows: Vec::new(),
             uses_snapshot: false,
             has_entered_units: true,
+            has_checked_job: false,
             server_started_ms: None,
         };
         let Some(id) = claim.consumer else { return Ok(claim) };
