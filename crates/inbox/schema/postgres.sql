@@ -939,7 +939,8 @@ END $function$;
 -- `of_topic` is null if progress is not tracked. Otherwise the progress row must cover `acknowledged` and `relied`, and
 -- must not have the message's offset. `lock_ms` replaces the lock timeout once the key is claimed.
 --
--- `job` is the row of a leased job, which must pass the test of `count_runnable` with `tried`. Nothing else holds it back.
+-- `job` is the row of a leased job, which nothing holds back. A seventh result then says whether it passes the test
+-- of `count_runnable` with `tried`.
 CREATE OR REPLACE FUNCTION handstamp.claim_one(
     of_name text,
     definition text,
@@ -971,6 +972,7 @@ AS $function$
 DECLARE
     owner pg_catalog.int2;
     is_new boolean;
+    may_run pg_catalog.text[];
 BEGIN
     -- As `units::try_lock`. Citus needs the general claim's checks.
     IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR current_setting('handstamp.unit_was_busy', true) = 'on' THEN
@@ -979,14 +981,10 @@ BEGIN
         lock_ms := set_config('handstamp.unit_was_busy', 'on', true);
         RETURN NULL;
     END IF;
-    -- A duplicate is checked again, because it may have waited for a transaction that processed this offset or row.
+    -- A duplicate is checked again, because it may have waited for a transaction that processed this offset.
     LOOP
         IF job IS NOT NULL THEN
-            SELECT id INTO owner FROM handstamp.consumers
-            WHERE name = of_name AND key_definition = definition
-              AND (SELECT closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
-                          AND (taken > 0 OR replay_at <= now())
-                   FROM handstamp.dead_letters d WHERE d.id = job);
+            SELECT id INTO owner FROM handstamp.consumers WHERE name = of_name AND key_definition = definition;
         ELSE
             SELECT id INTO owner FROM handstamp.consumers c
             WHERE name = of_name AND key_definition = definition
@@ -1014,11 +1012,17 @@ BEGIN
             ON CONFLICT DO NOTHING;
         END IF;
         is_new := FOUND;
-        EXIT WHEN is_new OR coalesce(of_offset, job) IS NULL;
+        EXIT WHEN is_new OR of_topic IS NULL;
     END LOOP;
+    -- The row may have changed while the insert waited.
+    IF job IS NOT NULL THEN
+        SELECT ARRAY[(closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
+                      AND (taken > 0 OR replay_at <= now()))::text]
+        INTO may_run FROM handstamp.dead_letters WHERE id = job;
+    END IF;
     RETURN ARRAY[owner::text, is_new::text, pg_current_xact_id()::text, current_setting('transaction_isolation'),
                  CASE WHEN lock_ms IS NULL THEN current_setting('lock_timeout') ELSE set_config('lock_timeout', lock_ms, true) END,
-                 current_setting('deadlock_timeout')];
+                 current_setting('deadlock_timeout')] || may_run;
 END $function$;
 
 -- Locks a daily table against claims. Returns its key count and latest claim time, or no row if a key was claimed at or

@@ -14,8 +14,8 @@ use handstamp_tests::Proxy;
 use sqlx::Postgres;
 
 use super::both::jobs::submit;
-use super::both::number;
 use super::both::timers::{HOUR, job, note, prepared};
+use super::both::{number, until_count};
 use super::{effects, execute};
 use crate::database::{Database, server};
 use crate::messages::{kind, run_alone};
@@ -67,5 +67,23 @@ async fn a_job_that_changed_since_its_lease_does_not_run() {
         let result = run(&Connections::keeping(&database.pool), &row).await;
         assert_eq!(kind(result), FailureKind::Superseded, "{change}");
     }
+    assert_eq!(effects(&database).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_job_that_is_stopped_while_its_claim_waits_does_not_run() {
+    let database = prepared().await;
+    let (row, connections) = (leased(&database, 1).await, Connections::keeping(&database.pool));
+    let mut holder = database.pool.begin().await.unwrap();
+    let claim = "INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, consumer, event_key FROM handstamp.dead_letters";
+    sqlx::query(claim).execute(&mut *holder).await.unwrap();
+    let stop = async {
+        let waiting = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid'";
+        until_count(&database, waiting, 1).await;
+        execute(&database, "UPDATE {dead_letters} SET replay_at = NULL").await;
+        holder.rollback().await.unwrap();
+    };
+    let (result, ()) = tokio::join!(Box::pin(run(&connections, &row)), stop);
+    assert_eq!(kind(result), FailureKind::Superseded);
     assert_eq!(effects(&database).await, [""; 0]);
 }

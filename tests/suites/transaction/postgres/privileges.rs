@@ -174,6 +174,16 @@ pub async fn producer(defaults: &str) -> Service {
     service
 }
 
+#[tokio::test]
+async fn default_privileges_withhold_no_routine_that_runs_as_its_caller() {
+    let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    let withheld = "
+        SELECT proname::text FROM pg_proc
+        WHERE pronamespace = 'handstamp'::regnamespace AND NOT prosecdef AND prorettype <> 'trigger'::regtype
+          AND NOT has_function_privilege(oid, 'EXECUTE')";
+    assert_eq!(sqlx::query_scalar::<_, String>(withheld).fetch_all(&service.pool).await.unwrap(), [""; 0]);
+}
+
 /// Runs statements that call the role `shop`.
 pub async fn grant(service: &Service, sql: &str) {
     execute(service.database(), &sql.replace("shop", &service.role)).await;

@@ -115,7 +115,8 @@ fn arguments(request: &ClaimRequest<'_>) -> String {
 }
 
 fn read(row: &PgRow, request: &ClaimRequest<'_>) -> sqlx::Result<Option<(Claimed, Claim)>> {
-    let Some(values) = row.try_get::<Option<Vec<String>>, _>(0)? else { return Ok(None) };
+    let Some(mut values) = row.try_get::<Option<Vec<String>>, _>(0)? else { return Ok(None) };
+    let has_checked_job = values.len() == 7 && values.pop().is_some_and(|may_run| may_run == "true");
     let malformed = || sqlx::Error::Decode("`claim_one` returned an unexpected result".into());
     let [consumer, is_new, xid, isolation, lock_timeout, deadlock_timeout] =
         <[String; 6]>::try_from(values).map_err(|_| malformed())?;
@@ -127,7 +128,7 @@ fn read(row: &PgRow, request: &ClaimRequest<'_>) -> sqlx::Result<Option<(Claimed
         rows: expected_rows(request),
         uses_snapshot: !isolation.starts_with("read"),
         has_entered_units: request.units.is_some(),
-        has_checked_job: request.job.is_some(),
+        has_checked_job,
         server_started_ms: request.checks_server.then(|| row.try_get(1)).transpose()?,
     };
     Ok(Some((
