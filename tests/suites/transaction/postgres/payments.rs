@@ -281,12 +281,11 @@ async fn unanswered_calls_that_need_an_operator_slow_a_consumer_until_one_is_ans
         let (worker, _) = shop.start();
         until_count(&shop.database, "{consumers} WHERE slowed_build IS NOT NULL", 1).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
-        (shop, worker)
+        (i64::try_from(shop.charges()).unwrap(), shop, worker)
     }))
     .await;
     ARE_ANSWERS_READABLE.store(true, Ordering::Relaxed);
-    for (shop, worker) in slowed {
-        let in_doubt = i64::try_from(shop.charges()).unwrap();
+    for (in_doubt, shop, worker) in slowed {
         assert!((11..=11 + 16).contains(&in_doubt), "{in_doubt}");
         eventually(Duration::from_mins(2), async || reached(shop.charges(), 60)).await;
         until_count(&shop.database, "effect", 60 - in_doubt).await;

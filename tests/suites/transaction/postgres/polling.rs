@@ -83,9 +83,10 @@ impl Fixture {
         let work = Box::pin(work);
         let total = async move || -> i64 {
             self.pool.execute("SELECT pg_stat_force_next_flush()").await.unwrap();
+            // The connection that migrated reports its reads up to ten seconds later.
             let count = "SELECT sum(pg_stat_get_tuples_returned(oid)
                                    + CASE relname WHEN 'progress' THEN pg_stat_get_blocks_fetched(oid) ELSE 0 END)::int8
-                         FROM pg_class WHERE relnamespace = 'handstamp'::regnamespace";
+                         FROM pg_class WHERE relnamespace = 'handstamp'::regnamespace AND relname NOT LIKE 'migrations%'";
             sqlx::query_scalar(count).fetch_one(&self.pool).await.unwrap()
         };
         async move {
