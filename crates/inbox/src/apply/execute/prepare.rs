@@ -16,6 +16,7 @@ use crate::apply::read::DecodedMessage;
 use crate::apply::sharing::BatchMonitor;
 use crate::apply::units::BatchUnits;
 use crate::apply::{Batch, BatchDone, BatchFailure, Origin, Times, holding};
+use crate::db::executable;
 use crate::transaction::Connections;
 use crate::waiting::order_keys::OrderDigest;
 use handstamp_core::key::{EventTime, Key};
@@ -69,6 +70,10 @@ pub(super) async fn execute_once<DB: Store>(
         let missing = handler.days.missing(stored);
         handler.days.make(connections, spec.consumer, missing).await.map_err(BatchFailure::elsewhere)?;
     }
+    if members.iter().any(awaits_deploy) {
+        // The first call reads the whole executable, which must not happen while a transaction holds locks.
+        Box::pin(executable::current()).await;
+    }
     let machine = machine(spec, &context, &members);
     let mut never = pin!(std::future::pending());
     let (cancel, abandoned): (Cancel<'_>, Option<Cancel<'_>>) =
@@ -96,6 +101,10 @@ pub(super) async fn execute_once<DB: Store>(
         monitor: BatchMonitor::new(batch, messages.len(), handler, is_unobserved),
     };
     executor.run_machine(machine).await
+}
+
+fn awaits_deploy(decoded: &DecodedMessage<'_>) -> bool {
+    decoded.park_cause.as_ref().is_some_and(|cause| cause.reason.prospect(false, true) == Prospect::Deploy)
 }
 
 fn machine<DB: Store>(
