@@ -112,13 +112,20 @@ impl Model {
         .await;
     }
 
+    /// Waits for a new job of a consumer that is not paused, and for the backlog before it.
+    async fn run_another_consumer(&mut self, paused: &str) {
+        let other = self.submit(1, paused != "ordered", None, Behaviour::Succeeds).await[0].consumer();
+        let (mut runnable, _) = self.expected();
+        runnable.retain(|work| work.consumer() == other);
+        self.service.until_applied(&runnable).await;
+    }
+
     /// Pauses one consumer for the next steps.
     async fn pause(&mut self) {
         let consumer = ["ordered", "unordered", "stored"][self.random.random_range(0..3_usize)];
         self.set_paused(consumer, true).await;
         // Another consumer continues. Meanwhile, a search for work that began before the pause ends.
-        let other = self.submit(1, consumer != "ordered", None, Behaviour::Succeeds).await;
-        self.service.until_applied(&other).await;
+        self.run_another_consumer(consumer).await;
         self.paused = Some(if consumer == "stored" {
             // No other step uses this key, so nothing else blocks the message.
             self.store(5, Behaviour::Succeeds).await
@@ -129,8 +136,7 @@ impl Model {
 
     async fn resume(&mut self) {
         let Some(work) = self.paused.take() else { return };
-        let other = self.submit(1, work.consumer() != "ordered", None, Behaviour::Succeeds).await;
-        self.service.until_applied(&other).await;
+        self.run_another_consumer(work.consumer()).await;
         assert_eq!(self.service.calls(&[work]), 0, "{work:?} ran during a pause");
         self.set_paused(work.consumer(), false).await;
     }
