@@ -16,6 +16,7 @@ use handstamp_tests::eventually;
 use proptest::prelude::RngExt as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use sqlx::Transaction;
+use tokio::sync::Semaphore;
 
 use super::super::timers::OUTBOX;
 use super::super::{CONCURRENT_WRITERS, Store, execute, limited_calls, number, until_count};
@@ -347,6 +348,9 @@ impl Model {
 }
 
 async fn history(seed: u8, finale: impl AsyncFnOnce(&mut Model)) {
+    // A history keeps SQLite's only writer busy. Beside the others, it gets so little CPU time that its submissions time out.
+    static RUNNING: Semaphore = Semaphore::const_new(if CONCURRENT_WRITERS { 4 } else { 1 });
+    let _permit = RUNNING.acquire().await.unwrap();
     let seed = std::env::var("SEED").map_or(seed, |seed| seed.parse().unwrap());
     let mut model = Model {
         service: Service::new().await,
