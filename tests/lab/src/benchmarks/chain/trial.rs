@@ -67,7 +67,7 @@ impl Trial {
         if last_stage != Stage::Write {
             options.push(format!("--publish-to={}", output.name()));
         }
-        let database = database_url(bench_db.options(), is_remote)?;
+        let database = database_url(bench_db.options(), is_remote.into())?;
         let process = Launch { consumer, topic: topic.to_owned(), group: unique("group"), database, options }
             .start()?;
         until_working(&process, START_TIMEOUT).await?;

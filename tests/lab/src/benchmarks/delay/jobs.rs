@@ -42,7 +42,7 @@ pub async fn run(is_remote: bool, loads: &[Load]) -> Result<Vec<Sample>> {
     let mut bench_db = BenchDatabase::open().await?;
     bench_db.require_durability().await?;
     bench_db.checkpoint().await?;
-    let url = database_url(bench_db.options(), is_remote)?;
+    let url = database_url(bench_db.options(), is_remote.into())?;
     let pool = PgPoolOptions::new().max_connections(20).connect(&url).await?;
     handstamp::testing::register::<credit>(&pool).await?;
     let (sender, mut starts) = unbounded_channel::<Start>();

@@ -152,7 +152,15 @@ async fn compare(arguments: &Arguments) -> Result<()> {
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
     let mut queues = vec![JobQueue::handstamp(["credit", "call"])?];
     if arguments.selects(Measurement::Backlog) {
-        queues.push(JobQueue { name: CONCURRENT, ..JobQueue::handstamp(["concurrent-credit", "call"])? });
+        for (name, flag) in [
+            (CONCURRENT, None),
+            ("handstamp, workers = 18, job keys", Some("--keyed")),
+            ("handstamp, workers = 18, chosen ids", Some("--chosen-ids")),
+        ] {
+            let mut queue = JobQueue { name, ..JobQueue::handstamp(["concurrent-credit", "call"])? };
+            queue.prefix.extend(flag.map(str::to_owned));
+            queues.push(queue);
+        }
     }
     if arguments.selects(Measurement::Backlog) || arguments.selects(Measurement::Calls) {
         queues.push(JobQueue { name: BATCHED, ..JobQueue::handstamp(["batched-credit", "batched-call"])? });
@@ -184,7 +192,7 @@ async fn measure(queue: &JobQueue, arguments: &Arguments, is_ours: bool) -> Resu
         results.submitted_per_second = Some(credits.submitted_per_second);
     }
     // The calls of the default row already have many workers.
-    if arguments.selects(Measurement::Calls) && queue.name != CONCURRENT {
+    if arguments.selects(Measurement::Calls) && !queue.name.starts_with(CONCURRENT) {
         let calls = Trial::new(queue, Kind::Call).await?.backlog(jobs / 4).await?;
         results.calls_per_second = Some(calls.applied_per_second);
         results.calls_peak_mb = Some(calls.peak_mb);

@@ -22,6 +22,12 @@ pub struct Arguments {
     /// Submits without waking the workers.
     #[arg(long)]
     silent: bool,
+    /// Gives each job its account as its job key.
+    #[arg(long)]
+    keyed: bool,
+    /// Chooses each job's id.
+    #[arg(long)]
+    chosen_ids: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -100,10 +106,10 @@ async fn call_and_credit(job: Credit, fx: &mut Effects) {
     fx.execute(RECORD, (job.n.to_string(), job.account_id, 1_i64));
 }
 
-pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> {
+pub async fn run(arguments @ &Arguments { action, kind, .. }: &Arguments) -> Result<()> {
     let pool = PgPoolOptions::new().max_connections(20).connect(&std::env::var("DATABASE_URL")?).await?;
     match (action, kind) {
-        (Action::Submit, _) => submit(&pool, kind, silent).await,
+        (Action::Submit, _) => submit(&pool, arguments).await,
         (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
         (Action::Work, Kind::ConcurrentCredit) => {
             Ok(Worker::builder(pool).consume_enqueued::<concurrent_credit>().run().await?)
@@ -122,7 +128,7 @@ pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> 
     }
 }
 
-async fn submit(pool: &PgPool, kind: Kind, is_silent: bool) -> Result<()> {
+async fn submit(pool: &PgPool, &Arguments { kind, silent, keyed, chosen_ids, .. }: &Arguments) -> Result<()> {
     handstamp::migrate(pool).await?;
     handstamp::testing::register::<credit>(pool).await?;
     handstamp::testing::register::<call>(pool).await?;
@@ -134,10 +140,12 @@ async fn submit(pool: &PgPool, kind: Kind, is_silent: bool) -> Result<()> {
         } else if kind == Kind::Call || (kind == Kind::Both && n % 2 == 0) {
             Job::new::<call>(&payload)
         } else {
-            Job::new::<credit>(&payload)
+            let job = Job::new::<credit>(&payload);
+            let job = if keyed { job.key(payload.account_id.to_string()) } else { job };
+            if chosen_ids { job.id(format!("credit-{n}")) } else { job }
         }
     };
-    let outbox = if is_silent { Outbox::without_relay() } else { Outbox::without_relay().wake_workers(pool) };
+    let outbox = if silent { Outbox::without_relay() } else { Outbox::without_relay().wake_workers(pool) };
     let mut connection = pool.acquire().await?;
     println!("ready");
     loop {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use sqlx::ConnectOptions as _;
 use sqlx::postgres::PgConnectOptions;
 
-/// Returns the server's URL, over a 1 ms link if it is to be remote.
-pub fn database_url(server: PgConnectOptions, is_remote: bool) -> io::Result<String> {
-    let server = if is_remote { through_proxy(server, Duration::from_millis(1))? } else { server };
+/// Returns the server's URL, over a link that adds this many milliseconds to each request.
+pub fn database_url(server: PgConnectOptions, link_ms: u64) -> io::Result<String> {
+    let server = if link_ms > 0 { through_proxy(server, Duration::from_millis(link_ms))? } else { server };
     Ok(server.to_url_lossy().to_string())
 }
 

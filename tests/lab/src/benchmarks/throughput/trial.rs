@@ -51,7 +51,7 @@ pub async fn run(variant: &Variant, feed: &Feed, spring: Option<&Path>, round: u
     bench_db.require_durability().await?;
     bench_db.checkpoint().await?;
     let (messages, group) = (feed.records(), handstamp_tests::unique("group"));
-    let database = database_url(bench_db.options(), variant.is_remote)?;
+    let database = database_url(bench_db.options(), variant.link_ms)?;
     let (member, reads_kafka, retained) = match variant.program {
         Program::Lab(consumer) => {
             let mut options = options(consumer, messages);

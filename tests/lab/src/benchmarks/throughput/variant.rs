@@ -7,8 +7,8 @@ pub struct Variant {
     /// How many transactions it may run at a time.
     pub connections: u32,
     pub kind: Kind,
-    /// Whether each request to the database is delayed by 1 ms.
-    pub is_remote: bool,
+    /// How many milliseconds each request to the database is delayed by.
+    pub link_ms: u64,
     /// It gets one in so many of the messages, so that slow variants do not take all of the time.
     pub one_in: u64,
     /// A reference rate in messages per second, from a Python consumer on another machine.
@@ -37,7 +37,7 @@ pub enum Kind {
 
 /// Each variant has a line here, a consumer of the same name, and targets in `ratios.rs`. All have six lanes and a
 /// matching pool, unless their description says otherwise.
-pub const VARIANTS: [Variant; 32] = [
+pub const VARIANTS: [Variant; 35] = [
     published("a1", Consumer::A1, 445.1, "one lane, no inbox, automatic offset commits"),
     published("a2", Consumer::A2, 447.5, "the same, 100 messages at a time"),
     published("b", Consumer::B, 347.8, "one lane, no inbox, an offset commit for each message"),
@@ -60,20 +60,17 @@ pub const VARIANTS: [Variant; 32] = [
     variant("by_key", Consumer::EachByKey, Kind::Each, 40, "the same, with order = key"),
     spring("spring", "record", Kind::Each, 40, "Spring Kafka's record listener, inbox"),
     Variant {
-        is_remote: true,
+        link_ms: 1,
         ..variant("default_remote", Consumer::C, Kind::Each, 80, "default over a 1 ms link")
     },
     Variant {
-        is_remote: true,
+        link_ms: 1,
         connections: 24,
         ..variant("by_key_remote", Consumer::EachByKey, Kind::Each, 80, "by_key over a 1 ms link, 24 lanes")
     },
+    Variant { link_ms: 1, ..spring("spring_remote", "record", Kind::Each, 80, "spring over a 1 ms link") },
     Variant {
-        is_remote: true,
-        ..spring("spring_remote", "record", Kind::Each, 80, "spring over a 1 ms link")
-    },
-    Variant {
-        is_remote: true,
+        link_ms: 1,
         ..variant(
             "handwritten_kept_remote",
             Consumer::HandwrittenKept,
@@ -82,6 +79,16 @@ pub const VARIANTS: [Variant; 32] = [
             "handwritten_kept over a 1 ms link",
         )
     },
+    Variant {
+        link_ms: 3,
+        ..variant("default_far", Consumer::C, Kind::Each, 160, "default over a 3 ms link")
+    },
+    Variant {
+        link_ms: 3,
+        connections: 24,
+        ..variant("by_key_far", Consumer::EachByKey, Kind::Each, 80, "by_key over a 3 ms link, 24 lanes")
+    },
+    Variant { link_ms: 3, ..spring("spring_far", "record", Kind::Each, 160, "spring over a 3 ms link") },
     variant("raw_each", Consumer::RawEach, Kind::Each, 40, "statements only, from memory"),
     variant(
         "handwritten_batch",
@@ -133,7 +140,7 @@ const fn variant(
         program: Program::Lab(consumer),
         connections: 6,
         kind,
-        is_remote: false,
+        link_ms: 0,
         one_in,
         published: None,
         what,
@@ -155,7 +162,7 @@ const fn published(name: &'static str, consumer: Consumer, figure: f64, what: &'
 }
 
 const fn remote(name: &'static str, consumer: Consumer, what: &'static str) -> Variant {
-    Variant { is_remote: true, ..variant(name, consumer, Kind::Batch, 20, what) }
+    Variant { link_ms: 1, ..variant(name, consumer, Kind::Batch, 20, what) }
 }
 
 impl Variant {

@@ -65,7 +65,7 @@ pub async fn measure(
         consumer,
         topic: feed.topic().to_owned(),
         group: handstamp_tests::unique("group"),
-        database: database_url(bench_db.options(), load.is_remote)?,
+        database: database_url(bench_db.options(), load.is_remote.into())?,
         options,
     };
     let member = launch.start()?;

@@ -65,7 +65,7 @@ impl Backlog {
             consumer,
             topic: self.topic.name().to_owned(),
             group: unique("group"),
-            database: database_url(bench_db.options(), is_remote)?,
+            database: database_url(bench_db.options(), is_remote.into())?,
             options: vec![
                 format!("--lanes={}", connections / processes),
                 format!("--pause-ms={pause_ms}"),
