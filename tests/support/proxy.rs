@@ -46,8 +46,11 @@ impl Cut {
     fn matches(self, request: &[u8]) -> bool {
         let (Self::Before(marker) | Self::After(marker) | Self::Silent(marker)) = self;
         // A statement also ends where another follows it in the same query.
-        let followed = marker.strip_suffix(b"\0").map(|statement| [statement, b";"].concat());
-        request.windows(marker.len()).any(|window| window == marker || followed.as_deref() == Some(window))
+        let contains = |bytes: &[u8]| request.windows(bytes.len()).any(|window| window == bytes);
+        let is_followed = |statement: &[u8]| {
+            [";", " AND CHAIN;"].iter().any(|end| contains(&[statement, end.as_bytes()].concat()))
+        };
+        contains(marker) || marker.strip_suffix(b"\0").is_some_and(is_followed)
     }
 }
 

@@ -27,6 +27,7 @@ pub fn dispatcher() -> Dispatcher {
         circuit_breaker: false,
         retries_parked: true,
         is_leased: true,
+        chains: false,
         drain: Millis(0),
         seed: 0,
         unix_time: Millis(0),

@@ -36,6 +36,7 @@ pub use self::batch::{BatchReport, Outcome, STORE_BATCH, TransactionTask};
 pub use self::declaration::{DeclarationStep, DeclarationWatch, StoredDeclaration};
 pub use self::deploy::{Build, BuildCrash, CrashTrial, MAX_RELEASE_AGE};
 pub use self::handler::call_groups::{CallGroupSizer, CallStep, GroupCandidate, RecordedStatements};
+pub use self::handler::chains::MAX_CHAIN;
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};

@@ -933,6 +933,65 @@ BEGIN
     END CASE;
 END $function$;
 
+-- Claims the next message of a chain, and makes its transaction's settings. It waits at most 50 ms for a lock. Returns
+-- whether the key is new, the transaction's id and its lock timeout, or null if the caller must roll back and claim again.
+--
+-- `place` is the message's offset if `of_topic` is set, and its job's row if `tried` is. Called by `chain::NextTransaction`.
+CREATE OR REPLACE FUNCTION handstamp.claim_next(
+    owner smallint,
+    event_key bytea,
+    raw_hash bigint,
+    canonical_hash bigint,
+    key_hash integer,
+    order_keys bytea[],
+    unit_lock bigint,
+    of_topic text,
+    of_partition integer,
+    place bigint,
+    tried integer,
+    commit_mode text,
+    statement_ms text,
+    lock_ms text,
+    idle_ms text,
+    client_check_ms text
+)
+ RETURNS text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+DECLARE
+    is_new boolean;
+BEGIN
+    commit_mode := concat(
+        set_config('synchronous_commit', commit_mode, true), set_config('statement_timeout', statement_ms, true),
+        set_config('lock_timeout', '50', true), set_config('idle_in_transaction_session_timeout', idle_ms, true),
+        set_config('client_connection_check_interval', client_check_ms, true));
+    IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN RETURN NULL; END IF;
+    INSERT INTO handstamp.inbox (at, consumer, key, fingerprint, canonical, message_key)
+    VALUES ((date_part('epoch', now()) - 1577836800)::int4, owner, event_key, raw_hash, canonical_hash, key_hash)
+    ON CONFLICT DO NOTHING;
+    is_new := FOUND;
+    -- These come last, because the insert may have waited for a transaction that changed their answer.
+    IF tried IS NULL THEN
+        PERFORM WHERE NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = owner AND order_key = ANY (order_keys))
+            AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
+                            WHERE d.consumer = owner AND d.event_key = claim_next.event_key
+                              AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
+            AND (of_topic IS NULL OR (
+                SELECT passed <= place AND NOT ahead @> place FROM handstamp.progress
+                WHERE consumer = owner AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
+                ORDER BY partition DESC LIMIT 1));
+    ELSE
+        PERFORM FROM handstamp.dead_letters
+        WHERE id = place AND (closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
+                              AND (taken > 0 OR replay_at <= now())) IS TRUE;
+    END IF;
+    IF NOT FOUND THEN RETURN NULL; END IF;
+    RETURN concat_ws(' ', is_new, pg_current_xact_id(), set_config('lock_timeout', lock_ms, true));
+END $function$;
+
 -- Claims the key of one message that nothing holds back, so that a text query can send BEGIN and the claim together.
 -- Returns null and writes nothing in any other case, which the general claim then handles. `claim_one` reads the result.
 --

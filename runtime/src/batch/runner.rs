@@ -1,8 +1,8 @@
 //! The only way from a worker to a handler.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
@@ -62,8 +62,6 @@ pub(crate) struct BatchRequest<'a> {
     pub(crate) crashes: Option<&'a dyn CrashStore>,
     /// Interrupts the handler. The batch owns a connection, so its future must not be dropped.
     pub(crate) cancel: &'a watch::Receiver<bool>,
-    /// See [`LogBatch::next`](handstamp_flow::LogBatch::next).
-    pub(crate) next: Option<&'a Arc<Message>>,
 }
 
 /// Runs one handler's batches.
@@ -130,10 +128,13 @@ impl<DB: Store> BatchRunner<DB> {
                 return Err(BatchFailure::elsewhere(Failure::cancelled(CancelCause::Interrupted, "cancelled before it began")));
             }
         };
-        // Another batch that waits for a slot would get it before the next record.
-        let next = request.next.filter(|_| !self.context.resources.is_contended());
-        let followed = next.map(|next| self.connections.followed_by(Arc::clone(next)));
-        let result = permit.run(self.attempt(request, followed.as_ref().unwrap_or(&self.connections))).await;
+        // Another batch that waits for a slot would get it before the next message.
+        let alone = (request.batch.next.strong_count() > 0
+            && !matches!(slot, Slot::Reserved)
+            && self.context.resources.is_contended())
+        .then(|| Batch { next: Weak::new(), ..request.batch.clone() });
+        let request = BatchRequest { batch: alone.as_ref().unwrap_or(request.batch), ..request };
+        let result = permit.run(self.attempt(request, &self.connections)).await;
         if result.as_ref().is_ok_and(|done| done.dispositions.contains(&Disposition::Applied)) {
             self.waiting.has_applied.store(true, Ordering::Relaxed);
         }

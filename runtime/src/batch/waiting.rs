@@ -1,6 +1,6 @@
 //! Builds the batches of waiting messages, and records how they ended.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -15,8 +15,8 @@ use handstamp_flow::waiting::{Route, unit_backoff};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
-    Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, ParkRequest, RecordedFailure, Task, Tenure,
-    WaitingOrigin, declare_on_dead, record_failure,
+    Batch, BatchFailure, BatchRow, Consumer, Disposition, NextMessage, Origin, ParkRequest, RecordedFailure,
+    Task, Tenure, WaitingOrigin, declare_on_dead, record_failure,
 };
 use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::failure::{Failure, Reason, report};
@@ -72,9 +72,16 @@ impl<'a> WaitingBatch<'a> {
             }),
             task: Task::Apply,
             coordination: Some(coordination),
+            next: Weak::new(),
         };
         let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, batch.attempt);
         Self { rows, messages, batch, span, started: Instant::now() }
+    }
+
+    /// Lets its commit claim this message.
+    pub(crate) fn followed_by(mut self, next: Weak<NextMessage>) -> Self {
+        self.batch.next = next;
+        self
     }
 
     pub(crate) fn request(
@@ -82,14 +89,7 @@ impl<'a> WaitingBatch<'a> {
         crashes: Option<&'a dyn CrashStore>,
         cancel: &'a watch::Receiver<bool>,
     ) -> BatchRequest<'a> {
-        BatchRequest {
-            messages: &self.messages,
-            batch: &self.batch,
-            span: &self.span,
-            crashes,
-            cancel,
-            next: None,
-        }
+        BatchRequest { messages: &self.messages, batch: &self.batch, span: &self.span, crashes, cancel }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {

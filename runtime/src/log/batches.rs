@@ -1,7 +1,7 @@
 //! Tasks spawned for the scheduler, which run batches and save progress.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Instant;
 
 use sqlx::Pool;
@@ -17,7 +17,7 @@ use handstamp_flow::{
     TopicPartition, TransactionTask,
 };
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{self, BatchFailure};
+use handstamp_inbox::apply::{self, BatchFailure, NextMessage};
 use handstamp_inbox::consumers::progress::{self, RestartUpdate};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::transaction::{SharedConnection, Tracking};
@@ -70,12 +70,24 @@ impl LastFailures {
     }
 }
 
+/// Returns the progress that a batch writes to these rows.
+pub(super) fn origin(batch: &LogBatch<Arc<Message>>, rows: &[ProgressRow]) -> apply::Origin {
+    let partitions = batch.parts.iter().zip(rows).map(|(part, row)| Tracking {
+        partition: Arc::clone(&row.partition),
+        watermark: part.watermark.0,
+        acknowledged: part.acknowledged.0,
+        ahead: part.ahead.clone(),
+        anchor: row.anchor,
+    });
+    apply::Origin::Log(partitions.collect())
+}
+
 /// Runs a batch's messages. It keeps a sender of `cancel`, so that the batch finishes even if its driver has ended.
 pub(super) async fn run<DB: Store>(
     group: Arc<str>,
     runner: BatchRunner<DB>,
     own_slot: Arc<Semaphore>,
-    batch: LogBatch<Arc<Message>>,
+    (batch, next): (LogBatch<Arc<Message>>, Weak<NextMessage>),
     rows: Option<Vec<ProgressRow>>,
     task: apply::Task,
     cancel: watch::Sender<bool>,
@@ -86,13 +98,6 @@ pub(super) async fn run<DB: Store>(
             "the partition was revoked before the message ran",
         ))
     })?;
-    let partitions = batch.parts.iter().zip(&rows).map(|(part, row)| Tracking {
-        partition: Arc::clone(&row.partition),
-        watermark: part.watermark.0,
-        acknowledged: part.acknowledged.0,
-        ahead: part.ahead.clone(),
-        anchor: row.anchor,
-    });
     let messages: Vec<_> = batch.records().map(|(_, record)| &*record.handle).collect();
     // A batch with a crash marker has one record.
     let marker = batch.crash_marker.filter(|_| batch.task == TransactionTask::Apply);
@@ -101,14 +106,14 @@ pub(super) async fn run<DB: Store>(
         messages: &messages,
         batch: &apply::Batch {
             attempt: batch.attempt,
-            origin: apply::Origin::Log(partitions.collect()),
+            origin: origin(&batch, &rows),
             task,
             coordination: Some(batch.coordination),
+            next,
         },
         span: &spans::apply(runner.consumer.name(), &group, &messages, batch.attempt),
         crashes: crashes.as_ref().map(|crashes| crashes as &dyn CrashStore),
         cancel: &cancel.subscribe(),
-        next: batch.next.as_ref(),
     };
     runner.run(request, Slot::Live(&own_slot)).await
 }

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use handstamp_core::message::Message;
 use handstamp_flow::{BatchPart, LogBatch, Offset, TopicPartition};
+use handstamp_inbox::apply::NextMessage;
 
 pub(super) struct RunningBatch {
     /// The partition and sub-lane of its first record. The other partitions have the same topic.
@@ -16,6 +17,8 @@ pub(super) struct RunningBatch {
     pub(super) records: Vec<(i32, Offset)>,
     pub(super) is_shared: bool,
     pub(super) first: Arc<Message>,
+    /// The record that its commit may claim, until another batch starts it.
+    pub(super) next: Option<Arc<NextMessage>>,
     pub(super) attempt: u32,
     pub(super) started: Instant,
     cancel: watch::Sender<bool>,
@@ -33,6 +36,7 @@ impl RunningBatch {
             records: positions.collect(),
             is_shared: batch.parts.len() > 1 || !batch.parts[0].joined.is_empty(),
             first: Arc::clone(&records[0].handle),
+            next: None,
             attempt: batch.attempt,
             started: Instant::now(),
             cancel: cancel.clone(),

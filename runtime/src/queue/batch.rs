@@ -1,5 +1,6 @@
 //! Starts one batch, after checking how often its messages have crashed a process.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -9,7 +10,7 @@ use crate::batch::{BatchResult, CrashStore};
 use crate::context::until_abandoned;
 use handstamp_core::source::async_trait;
 use handstamp_flow::queue::QueueBatch;
-use handstamp_inbox::apply::{Task, summarise};
+use handstamp_inbox::apply::{NextMessage, Task, summarise};
 use handstamp_inbox::failure::Failure;
 
 /// The longest that a handler waits for a rescue.
@@ -25,6 +26,7 @@ pub(super) async fn run<F: Feed>(
     feed: &F,
     batch: &QueueBatch,
     items: &Items<F>,
+    next: Weak<NextMessage>,
     task: Task,
     cancel: watch::Receiver<bool>,
 ) -> BatchAnswer {
@@ -44,7 +46,7 @@ pub(super) async fn run<F: Feed>(
     }
     let crashes = FeedCrashes { feed, batch, items };
     let crashes = batch.crashes.map(|_| &crashes as &dyn CrashStore);
-    BatchAnswer::Ended(feed.run(items, batch, task, crashes, &cancel).await)
+    BatchAnswer::Ended(feed.run(items, next, batch, task, crashes, &cancel).await)
 }
 
 struct FeedCrashes<'a, F: Feed> {

@@ -2,10 +2,9 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
 use tokio::sync::{Notify, OnceCell, Semaphore, watch};
 use tokio::time::timeout;
 use tracing::{error, info, warn};
@@ -28,7 +27,7 @@ use handstamp_flow::queue::{
 };
 use handstamp_flow::{Cause, Disposition, OrderKey};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Batch, BatchDone, Consumer, Origin, QueueOrigin, Task};
+use handstamp_inbox::apply::{Batch, BatchDone, Consumer, NextMessage, Origin, QueueOrigin, Task};
 use handstamp_inbox::consumers::queues::{self, QueueReport, Reported};
 use handstamp_inbox::consumers::{pending, readers};
 use handstamp_inbox::db::ConsumerId;
@@ -356,9 +355,14 @@ impl<DB: Store> BrokerFeed<DB> {
         }
     }
 
-    /// Returns the broker's ordering units, if the handler relies on them.
-    fn units(&self, items: &Items<Self>) -> Vec<Option<Bytes>> {
-        items.iter().filter(|_| self.demand.ordered).map(|item| item.order.clone()).collect()
+    /// Describes these messages' queue. It has the broker's ordering units only if the handler relies on them.
+    fn origin<'a>(&self, items: impl IntoIterator<Item = &'a Item<AnyReceipt>>) -> Origin {
+        Origin::Queue(QueueOrigin {
+            name: Arc::clone(&self.binding.name),
+            units: items.into_iter().filter(|_| self.demand.ordered).map(|item| item.order.clone()).collect(),
+            keeps_order: self.keeps_order(),
+            server_started_ms: self.opened_on().and_then(|run| run.started_ms),
+        })
     }
 
     /// Adopts a delivery limit that the terms lack. Refusing it now would return the messages, and spend their deliveries.
@@ -626,9 +630,14 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             .inspect_err(|_| lock(&self.unrestored).push((crash_ids(items), crashes)))
     }
 
+    fn announce(&self, next: &Item<AnyReceipt>) -> Option<NextMessage> {
+        Some(NextMessage { message: next.message.clone(), origin: self.origin([next]) })
+    }
+
     async fn run(
         &self,
         items: &Items<Self>,
+        next: Weak<NextMessage>,
         batch: &QueueBatch,
         task: Task,
         crashes: Option<&dyn CrashStore>,
@@ -644,19 +653,15 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         }
         let batch = Batch {
             attempt,
-            origin: Origin::Queue(QueueOrigin {
-                name: Arc::clone(name),
-                units: self.units(items),
-                keeps_order: self.keeps_order(),
-                server_started_ms: self.opened_on().and_then(|run| run.started_ms),
-            }),
+            origin: self.origin(items.iter().map(|item| &**item)),
             task,
             coordination: Some(batch.coordination),
+            next,
         };
         let span = spans::queue(consumer, name, &messages, attempt);
         let mut ended = runner
             .run(
-                BatchRequest { messages: &messages, batch: &batch, span: &span, crashes, cancel, next: None },
+                BatchRequest { messages: &messages, batch: &batch, span: &span, crashes, cancel },
                 Slot::Live(&self.own_slot),
             )
             .await;

@@ -19,7 +19,7 @@ use handstamp_flow::BatchId;
 use handstamp_flow::queue::{
     Arrival, ParkReason, QueueAction, QueueBatch, QueueEvent, QueueScheduler, QueueStop, Settlement, Ticket,
 };
-use handstamp_inbox::apply::Task;
+use handstamp_inbox::apply::{NextMessage, Task};
 use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::failure::Reason;
 
@@ -59,6 +59,8 @@ struct RunningBatch<R> {
     started: Instant,
     messages: usize,
     first: Arc<Item<R>>,
+    /// The message that its commit may claim, until another batch starts it.
+    next: Option<(Ticket, Arc<NextMessage>)>,
 }
 
 /// Runs an open feed until shutdown or a fatal error.
@@ -317,13 +319,24 @@ impl<F: Feed> QueueDriver<F> {
             }
         };
         let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_batches.subscribe());
+        for running in self.running.values_mut() {
+            running.next.take_if(|(next, _)| *next == first);
+        }
+        let announced =
+            batch.next.and_then(|next| Some((next, Arc::new(feed.announce(self.items.get(&next)?)?))));
+        let next = announced.as_ref().map_or_default(|(_, next)| Arc::downgrade(next));
         self.running.insert(
             batch.id,
-            RunningBatch { started: Instant::now(), messages: items.len(), first: Arc::clone(&items[0]) },
+            RunningBatch {
+                started: Instant::now(),
+                messages: items.len(),
+                first: Arc::clone(&items[0]),
+                next: announced,
+            },
         );
         // The batch owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = async move {
-            let result = batch::run(&*feed, &batch, &items, task, cancel).await;
+            let result = batch::run(&*feed, &batch, &items, next, task, cancel).await;
             Completion::Batch(batch, result)
         };
         let running = tokio::spawn(running.boxed());
@@ -353,7 +366,7 @@ impl<F: Feed> QueueDriver<F> {
             let key = consumer.logged_key(&item.message);
             reporter.stuck(&self.feed.describe(item), key.as_deref(), error);
         }
-        for RunningBatch { started, messages, first } in self.running.values() {
+        for RunningBatch { started, messages, first, .. } in self.running.values() {
             reporter.check_running(consumer, name, &first.message, *messages, started.elapsed());
         }
         let overdue = snapshot.retrying.filter(|(since, _)| {

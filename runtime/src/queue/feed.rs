@@ -1,6 +1,6 @@
 //! What the queue driver needs from a broker or from the database.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueConfig, QueueSnapshot, Settlement};
 use handstamp_flow::{BatchReport, Millis, Outcome};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{BatchDone, BatchFailure, Consumer, Task, summarise};
+use handstamp_inbox::apply::{BatchDone, BatchFailure, Consumer, NextMessage, Task, summarise};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_ops::report::{BatchReporter, BatchSource};
@@ -51,6 +51,7 @@ impl<DB: Store> Binding<DB> {
             circuit_breaker: options.failures.has_breaker(),
             retries_parked: options.failures.retry_for.is_some(),
             is_leased: false,
+            chains: consumer.chains(),
             drain: context.intervals.drain.into(),
             seed: seed(),
             unix_time: unix_time(),
@@ -159,9 +160,13 @@ pub(crate) trait Feed: Send + Sync + 'static {
     /// Lowers the count again, because the process survived. `is_done` says that the messages will not run again.
     async fn restore_crashes(&self, items: &Items<Self>, crashes: u32, is_done: bool) -> Result<(), Failure>;
 
+    /// Describes the message of [`QueueBatch::next`], unless it can no longer run.
+    fn announce(&self, next: &Item<Self::Receipt>) -> Option<NextMessage>;
+
     async fn run(
         &self,
         items: &Items<Self>,
+        next: Weak<NextMessage>,
         batch: &QueueBatch,
         task: Task,
         crashes: Option<&dyn CrashStore>,

@@ -67,8 +67,13 @@ async fn run_once(pool: &PgPool) -> Result<bool> {
     let row = progress::create(pool, id, &partition, 0).await?;
     let (partition, ahead) = (Arc::new(row.partition), OutOfOrderOffsets::default());
     let tracking = Tracking { partition, watermark: 1, acknowledged: 0, ahead, anchor: None };
-    let batch =
-        Batch { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
+    let batch = Batch {
+        coordination: None,
+        attempt: 1,
+        origin: Origin::Log(vec![tracking]),
+        task: Task::Apply,
+        ..Batch::direct()
+    };
     let message = Message::builder().header("event_id", "evt-1").position(Position::new(TOPIC, 0, 0)).build();
     let ended = consumer.run(&Connections::of(pool), &[&message], &batch, Box::pin(pending())).await;
     if let Err(failed) = ended {

@@ -72,6 +72,7 @@ impl<DB: Store> Assigned<DB> {
             attempt: 1,
             origin: Origin::Log(vec![self.tracking(watermark)]),
             task,
+            ..Batch::direct()
         };
         run_alone(consumer, &Connections::of(&self.pool), message, &batch, pending()).await
     }
@@ -98,6 +99,7 @@ impl<DB: Store> Assigned<DB> {
             attempt: 1,
             origin: Origin::Log(vec![self.tracking(watermark)]),
             task: Task::Apply,
+            ..Batch::direct()
         };
         let messages: Vec<_> = messages.into_iter().collect();
         let messages: Vec<_> = messages.iter().collect();

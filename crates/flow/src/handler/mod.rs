@@ -2,6 +2,7 @@
 
 pub(crate) mod batcher;
 pub(crate) mod call_groups;
+pub(crate) mod chains;
 pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;

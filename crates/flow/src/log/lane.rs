@@ -193,10 +193,14 @@ impl Lane {
         own.into_iter().chain(self.unassigned_for(sub_lane).and_then(BTreeSet::first)).min().copied()
     }
 
-    /// Returns the record behind the first of a lane's only sub-lane. Among several, another may run next.
-    pub(crate) fn successor(&self) -> Option<Offset> {
-        let [only] = &self.sub_lanes[..] else { return None };
-        only.queue.iter().nth(1).copied().filter(|_| self.runs_singly() && !self.needs_isolation())
+    /// Returns the record behind a sub-lane's first.
+    pub(crate) fn second(&self, sub_lane: u16) -> Option<Offset> {
+        self.sub_lanes.get(usize::from(sub_lane))?.queue.iter().nth(1).copied()
+    }
+
+    /// Returns whether a commit may claim one of its records in advance. Any sub-lane could take an unordered one.
+    pub(crate) fn may_chain(&self) -> bool {
+        self.runs_singly() && !self.needs_isolation() && self.unassigned.is_empty()
     }
 
     /// Returns whether each record gets a transaction of its own.

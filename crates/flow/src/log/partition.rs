@@ -136,9 +136,8 @@ impl<R> Partition<R> {
         })
     }
 
-    /// Returns the record behind the one that is running. See [`Lane::successor`].
-    pub(crate) fn successor(&self) -> Option<&R> {
-        Some(&self.buffered.get(&self.lane.successor()?)?.handle)
+    pub(crate) fn handle(&self, offset: Offset) -> Option<&R> {
+        Some(&self.buffered.get(&offset)?.handle)
     }
 
     /// Marks records as processed, and returns the number of bytes freed.

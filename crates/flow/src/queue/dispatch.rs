@@ -20,11 +20,13 @@ impl QueueScheduler {
         self.check_rescue();
         self.give_back();
         let slots = if self.policy.mode() == BatchMode::Turns { 1 } else { self.config.max_running };
+        let first_action = self.actions.len();
         while self.probe.is_none()
             && let Some(first) = self.next_ready(slots)
         {
             self.start(first, slots);
         }
+        self.announce(first_action);
     }
 
     fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
@@ -33,7 +35,7 @@ impl QueueScheduler {
         let is_busy = |group| self.running_groups.values().any(|running| *running == group);
         let is_free = |ticket: &&Ticket| !group(ticket).is_some_and(is_busy);
         let untried = self
-            .first_in_line(ready.iter().filter(is_free))
+            .first_in_line(self.backlog.ready_in_order(&self.chains, self.now).filter(is_free))
             .filter(|_| self.policy.admit(self.now, RetryState::default()));
         // A group is a single slot.
         let yielded = untried.and_then(group).filter(|_| self.retry_slots.yields(self.now));
@@ -104,6 +106,7 @@ impl QueueScheduler {
             isolated: calls && crashes >= Some(MAX_CRASHES - 1),
             coordination: self.policy.coordination(),
             tickets,
+            next: None,
         };
         if head.is_retry() {
             self.retry_slots.started(batch.id);

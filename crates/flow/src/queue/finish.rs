@@ -20,6 +20,9 @@ impl QueueScheduler {
         let batch = self.batches.remove(&id)?;
         self.running_messages -= batch.tickets.len();
         self.running_groups.remove(&id);
+        if let Some(next) = batch.next {
+            self.chains.finished(self.now, id, next, outcome);
+        }
         let took = self.policy.stopped(self.now, id, report);
         self.retry_slots.finished(self.now, id, took.all, outcome, report);
         Some((batch, took))

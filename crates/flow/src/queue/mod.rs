@@ -4,6 +4,7 @@
 //! brokers count each return and drop a message at a limit. For the same reason it receives nothing during a database
 //! outage, extends the deadlines of what it holds, and stores a message in the database before the broker can drop it.
 
+mod announce;
 mod backlog;
 mod connection;
 mod crowding;

@@ -14,6 +14,7 @@ pub struct Ticket(pub u64);
 
 /// The scheduler's limits, and its handler's options.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct QueueConfig {
     /// The maximum number of concurrent batches. At least 1.
     pub max_running: usize,
@@ -36,6 +37,8 @@ pub struct QueueConfig {
     pub retries_parked: bool,
     /// Whether the messages are leased from the database, which keeps their attempts and order. Failed ones wait there.
     pub is_leased: bool,
+    /// Whether a commit can claim the next message. See [`QueueBatch::next`].
+    pub chains: bool,
     /// How long running batches may take to finish before the source is closed.
     pub drain: Millis,
     /// The seed for retry jitter.
@@ -208,6 +211,9 @@ pub struct QueueBatch {
     /// Whether no other batch may run, so that a crash is attributed to this message only.
     pub isolated: bool,
     pub coordination: Coordination,
+    /// The message that will start as soon as this batch's only message succeeds, unless something else happens first.
+    /// The commit may claim it, to save a round trip.
+    pub next: Option<Ticket>,
 }
 
 impl QueueBatch {

@@ -4,6 +4,7 @@ use super::backlog::Backlog;
 use super::passed_over::PassedOver;
 use super::{HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, Ticket};
 use crate::handler::batcher::Batcher;
+use crate::handler::chains::Chains;
 use crate::handler::policy::HandlerPolicy;
 use crate::handler::retry_slots::RetrySlots;
 use crate::handler::throttle::Throttle;
@@ -83,6 +84,7 @@ pub struct QueueScheduler {
     /// The group of each running batch that has one.
     pub(super) running_groups: BTreeMap<BatchId, OrderKey>,
     pub(super) next_batch: u64,
+    pub(super) chains: Chains<Ticket>,
     /// How many running or ready messages keep the handler busy for `prefetch`.
     pub(super) window: usize,
     pub(super) batcher: Batcher<Ticket>,
@@ -141,6 +143,7 @@ impl QueueScheduler {
             running_messages: 0,
             running_groups: BTreeMap::new(),
             next_batch: 0,
+            chains: Chains::new(),
             window: config.max_running,
             batcher: Batcher::new(config.batch_size),
             run_alone: 0,

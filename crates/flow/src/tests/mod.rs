@@ -5,6 +5,7 @@ mod batches;
 mod blocked;
 mod both;
 mod call_guards;
+mod chains;
 mod collisions;
 mod contention;
 mod crashes;

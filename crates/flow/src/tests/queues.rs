@@ -25,6 +25,7 @@ pub(super) fn config(order: Order) -> QueueConfig {
         circuit_breaker: true,
         retries_parked: true,
         is_leased: false,
+        chains: false,
         drain: Millis(1_000),
         seed: 0,
         unix_time: Millis(0),

@@ -352,6 +352,8 @@ fn a_batch_names_the_next_record_only_if_that_gets_its_connection() {
         driver.record_of(other, Epoch(9), offset);
     }
     assert_eq!([(); 3].map(|()| run_next(&mut driver).next), [Some(3), None, None]);
-    let mut driver = on_one_connection(Order::Key, [1; 4]);
+    let mut driver = on_one_connection(Order::Key, [1, 1, 2, 1, 1]);
+    assert_eq!([(); 5].map(|()| run_next(&mut driver).next), [None, Some(2), Some(3), Some(4), None]);
+    let mut driver = on_one_connection(Order::None, [1; 4]);
     assert_eq!([(); 3].map(|()| run_next(&mut driver).next), [None; 3]);
 }

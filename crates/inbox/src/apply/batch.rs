@@ -1,5 +1,5 @@
 use std::mem::take;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use crate::api::HandlerSpec;
 use crate::failure::{CancelCause, Condition, Failure, FailureKind, Reason};
 use crate::transaction::Tracking;
 use handstamp_core::key::Key;
+use handstamp_core::message::Message;
 use handstamp_flow::{AbortReason, BatchReport, Cause, Coordination, Disposition, Millis, Outcome};
 
 /// One attempt to process a message or a batch in a single transaction.
@@ -22,6 +23,16 @@ pub struct Batch {
     pub task: Task,
     /// How it coordinates with the consumer's other batches. `None` if no scheduler started it.
     pub coordination: Option<Coordination>,
+    /// The message that its scheduler expects to run next. The commit may claim it.
+    /// The driver drops it if it starts elsewhere.
+    pub next: Weak<NextMessage>,
+}
+
+/// A message that follows a batch, in a batch of its own.
+#[derive(Debug)]
+pub struct NextMessage {
+    pub message: Message,
+    pub origin: Origin,
 }
 
 /// Where a batch's messages come from.
@@ -142,7 +153,7 @@ impl Batch {
     /// Creates the batch for a direct call: attempt 1, without progress tracking.
     #[must_use]
     pub fn direct() -> Self {
-        Self { attempt: 1, origin: Origin::Direct, task: Task::Apply, coordination: None }
+        Self { attempt: 1, origin: Origin::Direct, task: Task::Apply, coordination: None, next: Weak::new() }
     }
 }
 

@@ -115,6 +115,11 @@ impl<DB: Store> Consumer<DB> {
         topics.extend(is_scattered.then(|| topic.into()));
     }
 
+    /// Returns whether the commit of one message may claim the next.
+    pub fn chains(&self) -> bool {
+        self.0.chains()
+    }
+
     /// Returns how many waiting messages may share a transaction.
     pub fn waiting_batch_size(&self) -> usize {
         let options = self.options();

@@ -69,6 +69,14 @@ impl<DB: Store> HandlerInstance<DB> {
         }
     }
 
+    /// Returns whether the commit of one message may claim the next. Other handlers batch, or need a statement or a request
+    /// before a claim.
+    pub(super) fn chains(&self) -> bool {
+        let options = self.options();
+        let is_plain = !options.by_day && self.spec.format.is_none() && options.lease.is_none();
+        DB::WRITERS > 1 && is_plain && options.batch_size() == 1
+    }
+
     pub(super) fn new(spec: HandlerSpec, code: Box<dyn Invoke<DB>>) -> Self {
         Self {
             key_definition: key_definition(&spec.key, spec.format, &spec.options),

@@ -35,8 +35,8 @@ use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
 pub use self::batch::{
-    Batch, BatchDone, BatchFailure, Duplicate, Origin, ParkedMessage, QueueOrigin, SharingReport, Task,
-    Times, UnusableValue, summarise,
+    Batch, BatchDone, BatchFailure, Duplicate, NextMessage, Origin, ParkedMessage, QueueOrigin,
+    SharingReport, Task, Times, UnusableValue, summarise,
 };
 pub use self::caveats::{CallPath, caveats};
 pub use self::consumer::Consumer;

@@ -103,6 +103,7 @@ macro_rules! include_migrations {
             "0083_builds"
             "0084_slowdowns"
             "0085_leased_rows"
+            "0086_chains"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -8,9 +8,7 @@ use tokio::time::Instant;
 
 use super::TransactionStore;
 use super::claim::Reservation;
-
-/// How long each commit may begin the next transaction. A pooler can lend the server's connection only between chains.
-const MAX_CHAIN: Duration = Duration::from_millis(100);
+use handstamp_flow::MAX_CHAIN;
 
 /// A pooled connection with its checkout time and cached settings.
 #[derive(Debug)]
@@ -33,7 +31,8 @@ impl<DB: TransactionStore> CheckedOutConnection<DB> {
     }
 
     pub(super) fn may_chain(&self) -> bool {
-        self.chained_since.elapsed() < MAX_CHAIN && self.age() + MAX_CHAIN < super::connections::MAX_CHECKOUT
+        let limit = Duration::from(MAX_CHAIN);
+        self.chained_since.elapsed() < limit && self.age() + limit < super::connections::MAX_CHECKOUT
     }
 
     pub(crate) fn age(&self) -> Duration {

@@ -1,4 +1,5 @@
 use std::borrow::Cow;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use sqlx::Pool;
@@ -9,7 +10,8 @@ use crate::db::{ConsumerId, Dialect};
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Place};
 
-/// Selects the rows of final answers, as the index `dead_letters_final` does. `handstamp.claim_one` has a copy.
+/// Selects the rows of final answers, as the index `dead_letters_final` does. The routines `claim_one` and
+/// `claim_next` have copies.
 pub(crate) const IS_FINAL: &str =
     "(outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent'))";
 
@@ -59,9 +61,19 @@ impl Opening {
     }
 }
 
-/// Names the record for which a cached connection has begun a transaction: its consumer, partition and offset. It only
-/// selects the connection. The claim is used if the whole request is the same.
-pub type Reservation = (&'static str, i32, i64);
+/// Names the event for which a cached connection has begun a transaction. It only selects the connection. The claim is used
+/// if the whole request is the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reservation(u64);
+
+impl Reservation {
+    /// Its transaction is rolled back at once.
+    pub(crate) const CANCELLED: Self = Self(0);
+
+    pub(crate) fn of(consumer: &str, key: &[u8]) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one((consumer, key)))
+    }
+}
 
 /// Creates the options for a transaction without a handler, from its statement timeout.
 impl From<Duration> for Begin {

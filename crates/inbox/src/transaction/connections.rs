@@ -5,24 +5,23 @@ use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use sqlx::Pool;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::checkout::CheckedOutConnection;
 use super::claim::{Begin, Reservation};
 use super::link::{InboxConnection, JoinedTransaction};
-use super::pools::{ConnectionCache, SharedPool};
+use super::pools::{ConnectionCache, SharedPool, lock};
 use super::{HOUSEKEEPING, TransactionStore};
 use crate::compact::spawn_boxed;
 use crate::db::acquire;
 use crate::failure::{Failure, FailureKind};
-use handstamp_core::message::Message;
 
 /// How long after its last use a connection can be reused without a ping.
 const MAX_IDLE: Duration = Duration::from_secs(1);
 /// The maximum time a connection is cached outside its pool. The pool applies `max_lifetime` and its hooks only to
 /// returned connections.
 pub(super) const MAX_CHECKOUT: Duration = Duration::from_secs(10);
-/// How long a transaction that a commit began waits for its record. It holds that record's key meanwhile.
+/// How long a transaction that a commit began waits for its message. It holds that message's key meanwhile.
 const MAX_RESERVED: Duration = Duration::from_millis(20);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -44,16 +43,39 @@ pub struct Connections<DB: TransactionStore> {
     joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
     /// Set if its user has no handler's slot, and so may cache only a connection that a free slot would have.
     lender: Option<Arc<SharedPool>>,
-    /// The record that its user expects to run after the present one.
-    next: Option<Arc<Message>>,
 }
 
-/// The cached connections, least recently used first.
-type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
+type IdleConnections<DB> = Arc<Mutex<Cache<DB>>>;
 
-impl<DB: TransactionStore> ConnectionCache for Mutex<Vec<(CheckedOutConnection<DB>, Instant)>> {
+#[derive(Debug)]
+struct Cache<DB: TransactionStore> {
+    /// Least recently used first.
+    connections: Vec<(CheckedOutConnection<DB>, Instant)>,
+    /// Whether a task is ending the reservations that expire.
+    is_watched: bool,
+}
+
+impl<DB: TransactionStore> Cache<DB> {
+    fn release_idle(&mut self) {
+        for (checkout, _) in
+            self.connections.extract_if(.., |(checkout, used)| used.elapsed() >= max_idle(checkout))
+        {
+            return_to_pool(checkout);
+        }
+    }
+
+    /// Returns when the next reservation expires. Without one, the watching task must end.
+    fn watch(&mut self) -> Option<Instant> {
+        self.release_idle();
+        let oldest = self.connections.iter().find(|(checkout, _)| checkout.reservation.is_some());
+        self.is_watched = oldest.is_some();
+        oldest.map(|(_, used)| *used + MAX_RESERVED)
+    }
+}
+
+impl<DB: TransactionStore> ConnectionCache for Mutex<Cache<DB>> {
     fn trim(&self, most: usize) -> usize {
-        let mut idle = self.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = &mut lock(self).connections;
         let excess = idle.len().saturating_sub(most);
         for (checkout, _) in idle.drain(..excess) {
             return_to_pool(checkout);
@@ -64,7 +86,7 @@ impl<DB: TransactionStore> ConnectionCache for Mutex<Vec<(CheckedOutConnection<D
 
 impl<DB: TransactionStore> Clone for Connections<DB> {
     fn clone(&self) -> Self {
-        let Self { pool, idle, is_brief, slots, turnstile, joined, lender, next } = self;
+        let Self { pool, idle, is_brief, slots, turnstile, joined, lender } = self;
         Self {
             pool: pool.clone(),
             idle: idle.clone(),
@@ -73,7 +95,6 @@ impl<DB: TransactionStore> Clone for Connections<DB> {
             turnstile: turnstile.clone(),
             joined: joined.clone(),
             lender: lender.clone(),
-            next: next.clone(),
         }
     }
 }
@@ -90,7 +111,6 @@ impl<DB: TransactionStore> Connections<DB> {
             turnstile: None,
             joined: None,
             lender: None,
-            next: None,
         }
     }
 
@@ -98,7 +118,8 @@ impl<DB: TransactionStore> Connections<DB> {
     /// finds it idle or it has been out of the pool for too long.
     #[must_use]
     pub fn keeping(pool: &Pool<DB>) -> Self {
-        Self { idle: Some(Arc::default()), ..Self::of(pool) }
+        let cache = Cache { connections: Vec::new(), is_watched: false };
+        Self { idle: Some(Arc::new(cache.into())), ..Self::of(pool) }
     }
 
     /// Shares the cache with users that may outnumber the pool. Each holds a slot for as long as it has a connection: their
@@ -120,16 +141,6 @@ impl<DB: TransactionStore> Connections<DB> {
             lender.add_cache(&cached);
         }
         Self { lender: Some(lender), ..cached }
-    }
-
-    /// Returns the same connections for a record that `next` follows in its partition. Its commit may claim that one too.
-    #[must_use]
-    pub fn followed_by(&self, next: Arc<Message>) -> Self {
-        Self { next: Some(next), ..self.clone() }
-    }
-
-    pub(crate) fn next(&self) -> Option<&Message> {
-        self.next.as_deref()
     }
 
     /// Returns whether connections stay out of the pool for later messages.
@@ -178,11 +189,11 @@ impl<DB: TransactionStore> Connections<DB> {
         })
     }
 
-    /// Returns what the next inbox transaction runs on: preferably the connection that is reserved for its record.
-    pub(crate) async fn link(&self, record: Option<Reservation>) -> Result<InboxConnection<DB>, Failure> {
+    /// Returns what the next inbox transaction runs on: preferably the connection that is reserved for its message.
+    pub(crate) async fn link(&self, message: Option<Reservation>) -> Result<InboxConnection<DB>, Failure> {
         if self.is_joined() {
             self.take_joined().map(InboxConnection::Joined)
-        } else if let Some(checkout) = record.and_then(|record| self.take_reserved(record)) {
+        } else if let Some(checkout) = message.and_then(|message| self.take_reserved(message)) {
             Ok(InboxConnection::Pooled(checkout))
         } else {
             self.acquire().await.map(InboxConnection::Pooled)
@@ -228,14 +239,14 @@ impl<DB: TransactionStore> Connections<DB> {
         }
     }
 
-    fn take_reserved(&self, record: Reservation) -> Option<CheckedOutConnection<DB>> {
-        let (mut checkout, _) = self.take_last(Some(record))?;
+    fn take_reserved(&self, message: Reservation) -> Option<CheckedOutConnection<DB>> {
+        let (mut checkout, _) = self.take_last(Some(message))?;
         checkout.reservation = None;
         Some(checkout)
     }
 
     fn take_last(&self, reservation: Option<Reservation>) -> Option<(CheckedOutConnection<DB>, Instant)> {
-        let mut idle = self.idle.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = &mut lock(self.idle.as_ref()?).connections;
         let index = idle.iter().rposition(|(checkout, _)| checkout.reservation == reservation)?;
         Some(idle.remove(index))
     }
@@ -256,14 +267,20 @@ impl<DB: TransactionStore> Connections<DB> {
         // The slot's next holder must find this connection.
         let _slot = checkout.slot.take();
         match &self.idle {
-            Some(idle) if checkout.age() < MAX_CHECKOUT => {
+            Some(idle)
+                if checkout.age() < MAX_CHECKOUT && checkout.reservation != Some(Reservation::CANCELLED) =>
+            {
+                let (is_reserved, mut cache) = (checkout.reservation.is_some(), lock(idle));
+                cache.connections.push((checkout, Instant::now()));
+                let needs_watch = is_reserved && !std::mem::replace(&mut cache.is_watched, true);
+                drop(cache);
                 // A worker calls `release_idle` too rarely for a reservation, and a borrower may have no worker.
-                let expires =
-                    (checkout.reservation.is_some() || self.lender.is_some()).then(|| max_idle(&checkout));
-                idle.lock().unwrap_or_else(PoisonError::into_inner).push((checkout, Instant::now()));
-                if let Some(delay) = expires {
+                if needs_watch {
+                    spawn_boxed(end_reservations(Arc::downgrade(idle)));
+                }
+                if self.lender.is_some() {
                     let idle = Arc::downgrade(idle);
-                    spawn_boxed(sleep(delay).map(move |()| idle.upgrade().iter().for_each(release_idle)));
+                    spawn_boxed(sleep(MAX_IDLE).map(move |()| idle.upgrade().iter().for_each(release_idle)));
                 }
                 self.lender.iter().for_each(|lender| lender.trim_to_free_slots());
             }
@@ -301,9 +318,15 @@ fn max_idle<DB: TransactionStore>(checkout: &CheckedOutConnection<DB>) -> Durati
 }
 
 fn release_idle<DB: TransactionStore>(idle: &IdleConnections<DB>) {
-    let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
-    for (checkout, _) in idle.extract_if(.., |(checkout, used)| used.elapsed() >= max_idle(checkout)) {
-        return_to_pool(checkout);
+    lock(idle).release_idle();
+}
+
+/// Rolls back the reservations that expire, for as long as there are any.
+async fn end_reservations<DB: TransactionStore>(cache: Weak<Mutex<Cache<DB>>>) {
+    let mut next = Some(Instant::now() + MAX_RESERVED);
+    while let Some(expiry) = next {
+        sleep_until(expiry).await;
+        next = cache.upgrade().and_then(|cache| lock(&cache).watch());
     }
 }
 

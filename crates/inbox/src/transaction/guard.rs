@@ -36,7 +36,7 @@ pub struct Guard<'a> {
     pub closing: Option<&'a Closing>,
     /// Whether COMMIT is the next statement, and can share the guard's round trip.
     pub may_commit: bool,
-    /// The claim of the record that runs next, which can share that round trip too.
+    /// The claim of the message that runs next, which can share that round trip too.
     pub next: Option<&'a ClaimRequest<'a>>,
 }
 

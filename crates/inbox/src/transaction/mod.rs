@@ -92,7 +92,7 @@ pub struct Transaction<DB: TransactionStore> {
     committed: Option<sqlx::Result<()>>,
     /// Whether the worker cancelled a lock wait of that COMMIT.
     was_cancelled: bool,
-    /// The record whose claim was offered to that COMMIT.
+    /// The message whose claim was offered to that COMMIT.
     next: Option<Reservation>,
 }
 
@@ -196,11 +196,16 @@ impl<DB: TransactionStore> Transaction<DB> {
         self.home.has_cache()
     }
 
-    /// Returns whether the commit may begin the transaction of this record, and remembers it if so.
+    /// Returns whether the commit may begin the transaction of this message, and remembers it if so.
     pub(crate) fn reserve(&mut self, next: Reservation) -> bool {
         let InboxConnection::Pooled(connection) = &mut self.connection else { return false };
         self.next = connection.may_chain().then_some(next);
         self.next.is_some()
+    }
+
+    /// Makes [`Self::commit`] roll back the next message's transaction, because that message has started elsewhere.
+    pub(crate) fn cancel_reservation(&mut self) {
+        self.next = self.next.map(|_| Reservation::CANCELLED);
     }
 
     /// Runs the guard, and returns whether [`Self::commit`] is next. Nothing may be written after a guard that may commit.

@@ -104,8 +104,18 @@ impl<DB: Store> Driver<DB> {
     }
 
     fn start(&mut self, batch: LogBatch<Arc<Message>>) {
-        let (running, cancelled) = RunningBatch::new(&batch);
+        let (mut running, cancelled) = RunningBatch::new(&batch);
         let (tp, sub_lane, first) = (running.tp, running.sub_lane, running.records[0].1);
+        for other in self.running.values_mut().filter(|other| other.tp == tp) {
+            other.next.take_if(|next| next.message.position().is_some_and(|at| at.offset == first.0));
+        }
+        let rows: Option<Vec<_>> =
+            batch.parts.iter().map(|part| self.rows.get(part.tp, part.epoch).cloned()).collect();
+        // The next record is of the same partition, and its claim needs nothing else of the origin.
+        running.next = batch.next.as_deref().zip(rows.as_deref()).map(|(message, rows)| {
+            Arc::new(apply::NextMessage { message: message.clone(), origin: batches::origin(&batch, rows) })
+        });
+        let next = running.next.as_ref().map_or_default(Arc::downgrade);
         self.running.insert(batch.id, running);
         let task = match batch.task {
             TransactionTask::Apply => apply::Task::Apply,
@@ -114,14 +124,13 @@ impl<DB: Store> Driver<DB> {
                 None => self.failures.park((tp, sub_lane), first, batch.attempt),
             },
         };
-        let rows = batch.parts.iter().map(|part| self.rows.get(part.tp, part.epoch).cloned()).collect();
         let completion_sender = self.completion_sender.clone();
         let id = batch.id;
         let running = batches::run(
             Arc::clone(&self.group),
             self.runner(tp),
             Arc::clone(&self.own_slot),
-            batch,
+            (batch, next),
             rows,
             task,
             cancelled,

@@ -9,7 +9,7 @@ mod receive;
 mod run;
 
 use std::hash::RandomState;
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
@@ -25,7 +25,7 @@ use handstamp_flow::Millis;
 use handstamp_flow::queue::{HoldLimits, QueueBatch, Settlement};
 use handstamp_flow::waiting::{DispatchOptions, Dispatcher};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Consumer, Task};
+use handstamp_inbox::apply::{Consumer, NextMessage, Origin, Task, Tenure, WaitingOrigin};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::waiting::transitions;
@@ -208,16 +208,23 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
         if is_done { Ok(()) } else { self.set_crashes(items, crashes.max(1)).await }
     }
 
+    fn announce(&self, next: &Item<Lease>) -> Option<NextMessage> {
+        let rows = next.receipt.is_valid().then(|| vec![next.receipt.waiting.batch_row.clone()])?;
+        let origin = Origin::Waiting(WaitingOrigin { rows, tenure: Tenure::Leased(self.lease) });
+        Some(NextMessage { message: next.message.clone(), origin })
+    }
+
     async fn run(
         &self,
         items: &Items<Self>,
+        next: Weak<NextMessage>,
         batch: &QueueBatch,
         task: Task,
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
     ) -> BatchEnd {
         let Task::Park { reason, error, attempts } = task else {
-            return self.apply(items, batch.coordination, crashes, cancel).await;
+            return self.apply(items, next, batch.coordination, crashes, cancel).await;
         };
         until_abandoned(cancel, self.write(self.park(&items[0].receipt, reason, error, attempts)))
             .await

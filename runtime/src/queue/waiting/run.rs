@@ -1,6 +1,7 @@
 //! Runs leased messages, and translates the result for the scheduler.
 
 use std::pin::pin;
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -15,7 +16,7 @@ use crate::queue::feed::{BatchEnd, Binding, Items};
 use handstamp_flow::waiting::ParkCause;
 use handstamp_flow::{Coordination, Outcome};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{BatchFailure, Disposition, Tenure};
+use handstamp_inbox::apply::{BatchFailure, Disposition, NextMessage, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
 use handstamp_inbox::timers;
 use handstamp_inbox::waiting::transitions;
@@ -29,6 +30,7 @@ impl<DB: Store> WaitingFeed<DB> {
     pub(super) async fn apply(
         &self,
         items: &Items<Self>,
+        next: Weak<NextMessage>,
         coordination: Coordination,
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
@@ -51,7 +53,8 @@ impl<DB: Store> WaitingFeed<DB> {
             all if retries == all && self.dispatcher().are_retries_failing() => Slot::Failing,
             _ => Slot::Waiting,
         };
-        let batch = WaitingBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
+        let batch = WaitingBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination)
+            .followed_by(next);
         let result =
             if !self.shares_slots && DB::WRITERS > 1 && messages.len() > 1 && !consumer.takes_batches() {
                 let limit = StopSignal::default();

@@ -88,6 +88,7 @@ impl Scenario {
                 circuit_breaker: true,
                 retries_parked: true,
                 is_leased: true,
+                chains: true,
                 drain: Millis(10_000),
                 seed: random.next(),
                 unix_time: Millis(0),

@@ -110,6 +110,7 @@ impl Scenario {
             retries_parked: true,
             refill_at: if is_broker { usize::MAX } else { 2 },
             is_leased: !is_broker,
+            chains: true,
             drain: Millis(random.pick(&[1_000, 20_000])),
             seed: random.next(),
             unix_time: Millis(random.below(1 << 40)),

@@ -66,6 +66,7 @@ impl Worker {
             circuit_breaker,
             retries_parked: true,
             is_leased: true,
+            chains: true,
             drain: Millis(0),
             seed,
             unix_time: Millis(0),

@@ -125,8 +125,13 @@ async fn a_waiting_copy_closes_unapplied_and_the_rejection_stays_replayable() {
     assert_eq!(open_reasons(&database).await, ["stuck", "rejected"]);
     let letters = dead_letters::list(&database.pool, None, false, 9).await.unwrap();
     for (letter, expected) in letters.iter().rev().zip([AlreadyParked, Applied]) {
-        let batch =
-            Batch { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
+        let batch = Batch {
+            coordination: None,
+            attempt: 1,
+            origin: Origin::replay(letter.id),
+            task: Task::Apply,
+            ..Batch::direct()
+        };
         let replayed =
             run_alone(&consumer, &Connections::of(&database.pool), &letter.message(), &batch, pending())
                 .await;

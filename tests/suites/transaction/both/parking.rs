@@ -182,6 +182,7 @@ async fn a_commit_before_cancellation_is_caught() {
         attempt: 1,
         origin: Origin::Log(vec![assigned.tracking(1)]),
         task: Task::Apply,
+        ..Batch::direct()
     };
     let (connections, message) = (Connections::of(&database.pool), message_at("evt-1", 0));
     let ended = run_alone(&handler, &connections, &message, &batch, gate.wait_until_entered()).await;

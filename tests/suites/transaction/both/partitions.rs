@@ -55,6 +55,7 @@ impl Topic {
             attempt: 1,
             origin: Origin::Log(partitions.into()),
             task: Task::Apply,
+            ..Batch::direct()
         };
         let (connections, messages) = (Connections::of(&self.database.pool), Vec::from_iter(&messages));
         let ended = self.credits.run(&connections, &messages, &batch, Box::pin(pending())).await;

@@ -66,8 +66,13 @@ async fn replay(
     consumer: &Consumer<Store>,
     letter: &WaitingRow,
 ) -> Result<Disposition, Failure> {
-    let batch =
-        Batch { coordination: None, attempt: 6, origin: Origin::replay(letter.id), task: Task::Apply };
+    let batch = Batch {
+        coordination: None,
+        attempt: 6,
+        origin: Origin::replay(letter.id),
+        task: Task::Apply,
+        ..Batch::direct()
+    };
     run_alone(consumer, &Connections::of(&database.pool), &letter.message(), &batch, pending()).await
 }
 

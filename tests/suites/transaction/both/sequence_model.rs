@@ -83,6 +83,7 @@ impl Model {
                 attempt: 1,
                 origin: Origin::replay(letter.id),
                 task: Task::Apply,
+                ..Batch::direct()
             };
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &batch, pending()).await;

@@ -137,8 +137,13 @@ async fn check(database: &Database<Store>, version: usize, pairs: i64) {
     let letters = dead_letters::list(&database.pool, None, false, limit).await.unwrap();
     assert_eq!(letters.len(), usize::try_from(pairs).unwrap());
     let letter = &letters[0];
-    let batch =
-        Batch { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
+    let batch = Batch {
+        coordination: None,
+        attempt: 1,
+        origin: Origin::replay(letter.id),
+        task: Task::Apply,
+        ..Batch::direct()
+    };
     let replayed =
         run_alone(&credits, &Connections::of(&database.pool), &letter.message(), &batch, pending()).await;
     assert_eq!(replayed.unwrap(), Applied);

@@ -56,8 +56,13 @@ async fn replay_due(
     let lease = std::time::Duration::from_mins(1);
     while let Some(taken) = handstamp_tests::lease_next(&database.pool, id, lease).await {
         let letter = taken;
-        let job =
-            Batch { coordination: None, attempt: 2, origin: Origin::replay(letter.id), task: Task::Apply };
+        let job = Batch {
+            coordination: None,
+            attempt: 2,
+            origin: Origin::replay(letter.id),
+            task: Task::Apply,
+            ..Batch::direct()
+        };
         let message = letter.message();
         let never = Box::pin(std::future::pending());
         consumer

@@ -1,27 +1,37 @@
-//! A commit that also claims the next record of its partition.
+//! A commit that also claims the next record of its partition, or the next message of its queue.
 
 use std::future::pending;
 use std::sync::Arc;
 
-use handstamp::Disposition::{self, Applied, Duplicate, Parked};
+use handstamp::Disposition::{self, AlreadyParked, Applied, Duplicate, Parked};
 use handstamp::{EventId, Failure, FailureKind, Message, Position, idempotent};
-use handstamp_inbox::apply::{Batch, Consumer, Origin};
-use handstamp_inbox::transaction::Connections;
+use handstamp_flow::{Offsets, OutOfOrderOffsets};
+use handstamp_inbox::apply::{Batch, Consumer, NextMessage, Origin, Task};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::{Connections, Tracking};
 use handstamp_tests::{Cut, Proxy};
 use sqlx::{PgConnection, Postgres};
 
 use super::both::handlers::record;
+use super::out_of_order::offsets;
 use super::{effects, execute, keys, new_database};
 use crate::database::{Database, server};
-use crate::messages::{Assigned, TOPIC, kind, message_at, run_alone};
+use crate::messages::{Assigned, TOPIC, kind, message, message_at, run_alone};
 
 /// An event's name says what else it does.
 #[idempotent(consumer = "chained", key = header("event_id"))]
 async fn act(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
     let script = match event.as_str() {
-        "sets" => "SET LOCAL application_name = 'left'; CREATE TABLE began AS SELECT now()",
+        "sets" => {
+            "SET LOCAL application_name = 'left'; SET synchronous_commit = off; SET statement_timeout = 0;
+             CREATE TABLE began AS SELECT now()"
+        }
+        "must not run" => "SELECT 1 / 0",
         "inherits" => {
             "SELECT 1 / (current_setting('application_name') <> 'left' AND current_setting('lock_timeout') = '5s'
+                         AND current_setting('statement_timeout') = '31s' AND current_setting('synchronous_commit') = 'on'
+                         AND current_setting('idle_in_transaction_session_timeout') = '35s'
+                         AND current_setting('client_connection_check_interval') = '1s'
                          AND now() > (TABLE began))::int"
         }
         "is slow to commit" => {
@@ -66,11 +76,19 @@ impl Lane {
     }
 
     async fn run(&self, message: &Message, next: Option<Message>) -> Result<Disposition, Failure> {
-        let tracking = self.assigned.tracking(message.position().unwrap().offset + 1);
-        let batch = Batch { origin: Origin::Log(vec![tracking]), ..Batch::direct() };
-        let connections =
-            next.map_or(self.connections.clone(), |next| self.connections.followed_by(Arc::new(next)));
-        run_alone(&self.consumer, &connections, message, &batch, pending()).await
+        let origin = Origin::Log(vec![self.assigned.tracking(message.position().unwrap().offset + 1)]);
+        self.run_from(origin, message, next).await
+    }
+
+    async fn run_from(
+        &self,
+        origin: Origin,
+        message: &Message,
+        next: Option<Message>,
+    ) -> Result<Disposition, Failure> {
+        let next = next.map(|message| Arc::new(NextMessage { message, origin: origin.clone() }));
+        let batch = Batch { origin, next: next.as_ref().map_or_default(Arc::downgrade), ..Batch::direct() };
+        run_alone(&self.consumer, &self.connections, message, &batch, pending()).await
     }
 
     /// Runs an event at offset 2, whose commit claims `next` at offset 3.
@@ -90,6 +108,56 @@ async fn a_backlog_costs_one_round_trip_a_message_besides_its_handlers() {
     }
     assert_eq!(costs.iter().min(), Some(&2), "{costs:?}");
     assert_eq!((keys(&lane.database).await, lane.assigned.progress().await.next), (100, 100));
+}
+
+#[tokio::test]
+async fn so_does_the_backlog_of_a_queue() {
+    let (lane, mut costs) = (Lane::new().await, Vec::new());
+    let at = |number| message(&format!("evt-{number}"));
+    for number in 2..100 {
+        let before = lane.proxy.round_trips();
+        let ended = lane.run_from(Origin::Queue("deposits".into()), &at(number), Some(at(number + 1))).await;
+        assert_eq!(ended.unwrap(), Applied);
+        costs.push(lane.proxy.round_trips() - before);
+    }
+    assert_eq!((costs.iter().min(), keys(&lane.database).await), (Some(&2), 100), "{costs:?}");
+}
+
+#[tokio::test]
+async fn the_next_claim_finds_a_held_key_and_a_final_answer() {
+    let keyed = |event: &str, key: &str, offset| {
+        Message::builder()
+            .header("event_id", event)
+            .key(key)
+            .payload("{}")
+            .position(Position::new(TOPIC, 0, offset))
+            .build()
+    };
+    for (parked, reason, expected) in
+        [("d", Reason::Failed, Parked), ("must not run", Reason::Rejected, AlreadyParked)]
+    {
+        let lane = Lane::new().await;
+        let park = Task::Park { reason, error: "no".into(), attempts: 1 };
+        lane.assigned.run_task(&lane.consumer, &keyed(parked, "held", 2), park).await.unwrap();
+        let next = keyed("must not run", "held", 4);
+        assert_eq!(lane.run(&keyed("c", "free", 3), Some(next.clone())).await.unwrap(), Applied);
+        assert_eq!(lane.run(&next, None).await.unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn the_next_claim_finds_an_offset_that_was_parked_out_of_order() {
+    let lane = Lane::new().await;
+    let next = message_at("must not run", 5);
+    let ahead = OutOfOrderOffsets { relied: Offsets::default(), added: offsets(5, 6) };
+    let origin = Origin::Log(vec![Tracking { ahead, ..lane.assigned.tracking(2) }]);
+    let task = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 1 };
+    let batch = Batch { origin, task, ..Batch::direct() };
+    run_alone(&lane.consumer, &lane.connections, &next, &batch, pending()).await.unwrap();
+    // Only the progress row is left to tell.
+    execute(&lane.database, "DELETE FROM {blocked}").await;
+    assert_eq!(lane.run(&message_at("c", 2), Some(next.clone())).await.unwrap(), Applied);
+    assert_eq!(lane.run(&next, None).await.unwrap(), AlreadyParked);
 }
 
 #[tokio::test]
@@ -125,6 +193,43 @@ async fn a_claim_for_another_record_is_rolled_back() {
     assert_eq!(lane.run(&message_at("d", 3), None).await.unwrap(), Applied);
     assert_eq!(lane.run(&message_at("truncated", 4), None).await.unwrap(), Applied);
     assert_eq!(effects(&lane.database).await, ["a", "b", "c", "d", "truncated"]);
+}
+
+#[tokio::test]
+async fn a_claim_that_waits_for_a_rejection_finds_it() {
+    let lane = Lane::new().await;
+    let mut peer = lane.database.pool.begin().await.unwrap();
+    let reject = r#"
+        INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, id, '\x0264' FROM handstamp.consumers;
+        INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, headers, event_key, payload)
+        SELECT id, 'rejected', '', 1, '', '\x0264', '{"amount": 5}' FROM handstamp.consumers;
+        DELETE FROM handstamp.inbox WHERE key = '\x0264'"#;
+    sqlx::raw_sql(reject).execute(&mut *peer).await.unwrap();
+    // A committed key means that the next claim has begun.
+    let commit = async {
+        while keys(&lane.database).await < 3 {}
+        peer.commit().await.unwrap();
+    };
+    let queue = || Origin::Queue("deposits".into());
+    let first = message("c");
+    assert_eq!(
+        tokio::join!(Box::pin(lane.run_from(queue(), &first, Some(message("d")))), commit).0.unwrap(),
+        Applied
+    );
+    assert_eq!(lane.run_from(queue(), &message("d"), None).await.unwrap(), AlreadyParked);
+}
+
+#[tokio::test]
+async fn a_commit_does_not_claim_a_message_that_has_started_elsewhere() {
+    let lane = Lane::new().await;
+    let origin = Origin::Queue("deposits".into());
+    let next = Arc::downgrade(&Arc::new(NextMessage { message: message("d"), origin: origin.clone() }));
+    lane.proxy.cut(Cut::Before(b"claim_next"));
+    let batch = Batch { origin, next, ..Batch::direct() };
+    assert_eq!(
+        run_alone(&lane.consumer, &lane.connections, &message("c"), &batch, pending()).await.unwrap(),
+        Applied
+    );
 }
 
 #[tokio::test]

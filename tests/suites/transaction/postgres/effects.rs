@@ -202,6 +202,7 @@ async fn cancelled_messages_write_nothing() {
         attempt: 1,
         origin: Origin::Log(vec![assigned.tracking(1)]),
         task: Task::Apply,
+        ..Batch::direct()
     };
     let message = message_at("a", 0);
     let connections = handstamp_inbox::transaction::Connections::of(&database.pool);

@@ -18,7 +18,7 @@ fn credits() -> Consumer<Store> {
     Consumer::of::<Credits>(&())
 }
 
-fn offsets(first: i64, end: i64) -> Offsets {
+pub fn offsets(first: i64, end: i64) -> Offsets {
     let mut offsets = Offsets::default();
     offsets.insert(Offset(first), NextOffset(end));
     offsets
@@ -36,6 +36,7 @@ async fn run_ahead(assigned: &Assigned<Store>, task: Task) -> Result<Disposition
         attempt: 1,
         origin: Origin::Log(vec![Tracking { ahead, ..assigned.tracking(0) }]),
         task,
+        ..Batch::direct()
     };
     run_alone(&credits(), &Connections::of(&assigned.pool), &message_at("evt-5", 5), &batch, pending()).await
 }
@@ -87,8 +88,13 @@ async fn a_lost_out_of_order_commit_is_detected() {
     let assigned = Assigned::new(&database.pool, &credits()).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
     let tracking = Tracking { ahead, ..assigned.tracking(7) };
-    let batch =
-        Batch { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
+    let batch = Batch {
+        coordination: None,
+        attempt: 1,
+        origin: Origin::Log(vec![tracking]),
+        task: Task::Apply,
+        ..Batch::direct()
+    };
     let connections = Connections::of(&assigned.pool);
     let run = run_alone(&credits(), &connections, &message_at("evt-6", 6), &batch, pending()).await;
     assert_eq!(kind(run), FailureKind::WentBack);
@@ -103,8 +109,13 @@ async fn no_handler_runs_after_a_lost_out_of_order_commit() {
     let assigned = Assigned::new(&database.pool, &commits).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
     let tracking = Tracking { ahead, ..assigned.tracking(7) };
-    let batch =
-        Batch { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
+    let batch = Batch {
+        coordination: None,
+        attempt: 1,
+        origin: Origin::Log(vec![tracking]),
+        task: Task::Apply,
+        ..Batch::direct()
+    };
     let connections = Connections::of(&assigned.pool);
     let run = run_alone(&commits, &connections, &message_at("evt-6", 6), &batch, pending()).await;
     // It would commit by itself, and never come to the guard.

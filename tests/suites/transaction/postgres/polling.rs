@@ -165,6 +165,7 @@ impl Fixture {
                 attempt: 1,
                 origin: Origin::Log(vec![self.assigned.tracking(offset + 1)]),
                 task: Task::Apply,
+                ..Batch::direct()
             };
             run_alone(
                 &Consumer::of::<Credits>(&()),

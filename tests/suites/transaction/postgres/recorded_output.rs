@@ -97,7 +97,7 @@ impl Lane {
         let messages: Vec<_> = messages.iter().collect();
         self.next += i64::try_from(events.len()).unwrap();
         let origin = Origin::Log(vec![self.assigned.tracking(self.next)]);
-        let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply };
+        let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply, ..Batch::direct() };
         let attempts = async {
             loop {
                 let before = self.proxy.round_trips();

@@ -37,6 +37,7 @@ async fn a_message_costs_two_round_trips_besides_its_handlers() {
             attempt: 1,
             origin: Origin::Log(vec![assigned.tracking(5.min(offset + 1))]),
             task: Task::Apply,
+            ..Batch::direct()
         };
         let before = proxy.round_trips();
         let message = message_at(event, offset);
@@ -71,6 +72,7 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
             attempt: 1,
             origin: Origin::Log(vec![assigned.tracking(first + SIZE)]),
             task: Task::Apply,
+            ..Batch::direct()
         };
         let before = proxy.round_trips();
         consumer.run(&connections, &messages, &batch, Box::pin(pending())).await.expect("all are applied");

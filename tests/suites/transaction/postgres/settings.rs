@@ -153,7 +153,7 @@ async fn an_unexpectedly_slow_commit_completes_after_its_worker_gives_up() {
     let connections = Connections::keeping(&database.pool);
     let run = async |offset: i64| {
         let origin = Origin::Log(vec![assigned.tracking(offset + 1)]);
-        let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply };
+        let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply, ..Batch::direct() };
         let event = message_at(&format!("evt-{offset}"), offset);
         run_alone(&consumer, &connections, &event, &batch, pending()).await.unwrap();
     };

@@ -29,7 +29,7 @@ async fn run(
         builder.payload(script).position(position).build()
     });
     let origin = Origin::Log(vec![assigned.tracking(2 * number + 2)]);
-    let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply };
+    let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply, ..Batch::direct() };
     consumer.run(connections, &messages.each_ref(), &batch, Box::pin(pending())).await
 }
 

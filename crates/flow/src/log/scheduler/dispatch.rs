@@ -87,21 +87,28 @@ impl<R: Clone> LogScheduler<R> {
         is_admitted.then(|| self.retries.remove(index))?
     }
 
+    /// Returns whether a lane's sub-lanes run one at a time. They then keep their turns, because each wait is a whole transaction.
+    pub(super) fn takes_turns(&self, tp: TopicPartition) -> bool {
+        self.handlers
+            .get(&tp.topic)
+            .is_some_and(|handler| handler.uses_snapshot || handler.policy.mode() == BatchMode::Turns)
+    }
+
     /// Removes the sub-lane that gets the next slot, and returns it with the failures of its first record.
     fn next_ready(&mut self, may_run: impl Fn(TopicPartition) -> bool) -> Option<(SubLaneId, RetryState)> {
         loop {
             let admitted = self.next_retry();
-            let sub_lane @ SubLaneId { tp, number } = admitted.or_else(|| {
-                let tp = self.ready.lanes().find(|tp| may_run(*tp) && self.blocking_batch(*tp).is_none())?;
-                // Sub-lanes that drift apart leave many gaps in the progress row, which every transaction must write.
-                // Those that run one at a time keep their turns, because each wait is then a whole transaction.
-                let takes_turns = self.handlers.get(&tp.topic).is_some_and(|handler| {
-                    handler.uses_snapshot || handler.policy.mode() == BatchMode::Turns
-                });
-                let lane = self.partitions.get(&tp).map(|partition| &partition.lane);
-                let lane = lane.filter(|lane| lane.runs_singly() && !takes_turns);
-                self.ready.remove_lowest(tp, |number| lane?.head(number))
-            })?;
+            let sub_lane @ SubLaneId { tp, number } =
+                admitted.or_else(|| self.take_claimed()).or_else(|| {
+                    let tp =
+                        self.ready.lanes().find(|tp| may_run(*tp) && self.blocking_batch(*tp).is_none())?;
+                    // Sub-lanes that drift apart leave many gaps in the progress row, which every transaction must write.
+                    let lane = self.partitions.get(&tp).map(|partition| &partition.lane);
+                    let lane = lane.filter(|lane| lane.runs_singly() && !self.takes_turns(tp));
+                    let is_announced = |number| self.chains.is_announced(self.now, SubLaneId { tp, number });
+                    let (number, _) = self.ready.lowest(tp, |number| lane?.head(number), is_announced)?;
+                    self.ready.remove_one(SubLaneId { tp, number })
+                })?;
             let retry = self
                 .partitions
                 .get(&tp)
@@ -169,14 +176,8 @@ impl<R: Clone> LogScheduler<R> {
             actions.push(Action::Start(batch));
             lingering = None;
         }
-        // A lane keeps its connection unless another waits for one.
-        if !alone && self.ready.is_empty() && self.retries.is_empty() {
-            for action in &mut actions[first_action..] {
-                if let Action::Start(batch) = action {
-                    batch.next =
-                        self.partitions.get(&batch.parts[0].tp).and_then(Partition::successor).cloned();
-                }
-            }
+        if !alone {
+            self.announce(&mut actions[first_action..]);
         }
         if max_batches > 1 {
             self.limit_serial_batches();

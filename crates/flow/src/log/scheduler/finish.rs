@@ -18,6 +18,9 @@ impl<R: Clone> LogScheduler<R> {
         actions: &mut Vec<Action<R>>,
     ) {
         let Some(mut batch) = self.batches.remove(&id) else { return };
+        if let Some(next) = batch.next {
+            self.chains.finished(self.now, id, next, outcome);
+        }
         let Some((tp, offset)) = batch.record(report.culprit.unwrap_or(0)).or_else(|| batch.record(0)) else {
             return;
         };

@@ -1,6 +1,7 @@
 //! The log scheduler's state and entry points. Each submodule implements one part of a step.
 
 mod admission;
+mod announce;
 mod commit;
 mod dispatch;
 mod drain;
@@ -19,6 +20,7 @@ use self::pending::{Commits, Saves, TopicHandler};
 use self::ready_queue::ReadyQueue;
 use self::running::Running;
 use super::partition::Partition;
+use crate::handler::chains::Chains;
 use crate::handler::crash::MAX_ISOLATION;
 use crate::handler::retry_slots::RetrySlots;
 use crate::{
@@ -50,6 +52,7 @@ pub struct LogScheduler<R> {
     pub(crate) retry_slots: RetrySlots,
     pub(crate) waiting: BTreeSet<(Millis, SubLaneId)>,
     pub(crate) next_batch: u64,
+    pub(crate) chains: Chains<SubLaneId>,
     /// The handlers that have run or were paused, by topic.
     pub(crate) handlers: BTreeMap<u16, TopicHandler>,
     bytes: usize,
@@ -87,6 +90,7 @@ impl<R: Clone> LogScheduler<R> {
             ready: ReadyQueue::default(),
             waiting: BTreeSet::new(),
             next_batch: 0,
+            chains: Chains::new(),
             handlers: BTreeMap::new(),
             bytes: 0,
             is_memory_full: false,
@@ -116,6 +120,7 @@ impl<R: Clone> LogScheduler<R> {
         self.cancel_slow_shared(actions);
         self.wake();
         self.dispatch(actions);
+        self.chains.dispatched();
         self.save(actions);
         self.commit(actions);
         self.release(actions);

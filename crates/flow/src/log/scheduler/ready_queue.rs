@@ -70,27 +70,39 @@ impl ReadyQueue {
 
     /// Removes a lane's longest-waiting sub-lane.
     pub(crate) fn remove_head(&mut self, tp: TopicPartition) -> Option<SubLaneId> {
-        self.remove_lowest(tp, |_| None)
+        let head = self.of(tp).next()?;
+        self.remove_one(head)
     }
 
-    /// Removes a lane's sub-lane with the lowest offset. Among equals, or after too many others, the longest-waiting one.
-    pub(crate) fn remove_lowest(
-        &mut self,
+    /// Returns a lane's sub-lane with the lowest offset, and that offset. Among equals, it is the longest-waiting one. One
+    /// that too many others have passed comes first, without an offset, and an announced one comes last.
+    pub(crate) fn lowest(
+        &self,
         tp: TopicPartition,
         offset: impl Fn(u16) -> Option<Offset>,
-    ) -> Option<SubLaneId> {
-        self.lanes.remove(self.lanes.iter().position(|queued| *queued == tp)?);
+        is_announced: impl Fn(u16) -> bool,
+    ) -> Option<(u16, Option<Offset>)> {
+        let ranked = self
+            .sub_lanes
+            .get(&tp)?
+            .iter()
+            .map(|queued| (queued.number, offset(queued.number).filter(|_| queued.passed < MAX_PASSED)));
+        ranked.min_by_key(|(number, rank)| (is_announced(*number), *rank))
+    }
+
+    /// Removes a sub-lane, which passes those that have waited longer, and moves its lane behind all others.
+    pub(crate) fn remove_one(&mut self, sub_lane @ SubLaneId { tp, number }: SubLaneId) -> Option<SubLaneId> {
         let sub_lanes = self.sub_lanes.get_mut(&tp)?;
-        let rank = |queued: &Queued| offset(queued.number).filter(|_| queued.passed < MAX_PASSED);
-        let index = (0..sub_lanes.len()).min_by_key(|index| rank(&sub_lanes[*index]))?;
+        let index = sub_lanes.iter().position(|queued| queued.number == number)?;
         sub_lanes.range_mut(..index).for_each(|queued| queued.passed = queued.passed.saturating_add(1));
-        let number = sub_lanes.remove(index)?.number;
+        sub_lanes.remove(index);
+        self.lanes.retain(|queued| *queued != tp);
         if sub_lanes.is_empty() {
             self.sub_lanes.remove(&tp);
         } else {
             self.lanes.push_back(tp);
         }
-        Some(SubLaneId { tp, number })
+        Some(sub_lane)
     }
 
     /// Moves a lane behind all others, if it is queued.

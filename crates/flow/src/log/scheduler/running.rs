@@ -10,6 +10,8 @@ pub(crate) struct Running {
     pub(crate) is_rerouted: bool,
     /// When a shared batch is cancelled for being slow.
     pub(crate) deadline: Option<Millis>,
+    /// The sub-lane of [`LogBatch::next`].
+    pub(crate) next: Option<SubLaneId>,
 }
 
 #[derive(Debug)]
@@ -37,8 +39,13 @@ impl Running {
             offsets: part.records.iter().map(|record| record.offset).collect(),
             watermark: part.watermark,
         });
-        let running =
-            Self { parts: parts.collect(), attempt: batch.attempt, is_rerouted: false, deadline: None };
+        let running = Self {
+            parts: parts.collect(),
+            attempt: batch.attempt,
+            is_rerouted: false,
+            deadline: None,
+            next: None,
+        };
         Self { deadline: running.is_shared().then_some(shared_deadline), ..running }
     }
 

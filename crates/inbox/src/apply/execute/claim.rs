@@ -10,7 +10,7 @@ use crate::apply::call::cancelled;
 use crate::apply::context::BatchContext;
 use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{CancelCause, Condition, Failure};
-use crate::transaction::claim::{Begin, Opening};
+use crate::transaction::claim::{Begin, Opening, Reservation};
 use handstamp_flow::{AbortReason, Coordination, Step, StepResult, TransactionMachine, TransactionTask};
 
 impl<DB: Store> Executor<'_, DB> {
@@ -24,17 +24,15 @@ impl<DB: Store> Executor<'_, DB> {
             signals_fallback,
             opening: self.opening(),
         };
-        let position = self.members.first().and_then(|decoded| decoded.message.position());
-        let record = position
-            .filter(|_| !batch.partitions().is_empty())
-            .map(|at| (*consumer, at.partition, at.offset));
+        let key = self.members.first().and_then(|decoded| decoded.stored.as_deref());
+        let reservation = key.filter(|_| self.handler.chains()).map(|key| Reservation::of(consumer, key));
         let (mut connection, options) = match task {
             TransactionTask::Apply => tokio::select! {
                 biased;
                 () = self.abandoned.as_mut().unwrap_or(&mut self.cancel) => return Err(cancelled()),
-                connection = connections.link(record) => (connection?, for_handler),
+                connection = connections.link(reservation) => (connection?, for_handler),
             },
-            TransactionTask::Park => (connections.link(record).await?, connections.housekeeping()),
+            TransactionTask::Park => (connections.link(reservation).await?, connections.housekeeping()),
         };
         if self.clears_statements {
             DB::clear_statements(&mut connection).timed::<DB>("discarding prepared statements").await?;

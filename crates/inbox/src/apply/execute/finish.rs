@@ -8,15 +8,12 @@ use super::savepoint::Savepoints;
 use super::{Executor, out_of_order};
 use crate::api::{Inbox, Store};
 use crate::apply::call::cancelled;
-use crate::apply::context::BatchContext;
 use crate::apply::learned::CHANGES_ROLE;
 use crate::apply::read::DecodedMessage;
-use crate::apply::units::BatchUnits;
-use crate::apply::{BatchDone, Duplicate, UnusableValue, WaitingOrigin, holding};
+use crate::apply::{BatchDone, Duplicate, UnusableValue, WaitingOrigin};
 use crate::compact::CollectTree as _;
 use crate::db::{ConsumerId, Syntax};
 use crate::failure::{Condition, Failure, FailureKind, Reason};
-use crate::transaction::claim::{ClaimRequest, Opening};
 use crate::transaction::guard::{Guard, GuardedPartition};
 use crate::transaction::role::Role;
 use crate::waiting::transitions;
@@ -25,7 +22,7 @@ use handstamp_core::key::KeySource;
 use handstamp_core::version::VersionGuard;
 use handstamp_flow::{Disposition, StepResult, TransactionMachine};
 
-impl<'a, DB: Store> Executor<'a, DB> {
+impl<DB: Store> Executor<'_, DB> {
     pub(super) async fn guard(
         &mut self,
         machine: &TransactionMachine,
@@ -85,12 +82,11 @@ impl<'a, DB: Store> Executor<'a, DB> {
         {
             return self.failed(failure);
         }
-        let next = self.next_record(inbox);
-        let claimed = next.as_ref().map(|(decoded, _)| [self.context.claimed(decoded)]);
-        let next = claimed.as_ref().zip(next.as_ref()).map(|(claimed, (_, units))| ClaimRequest {
-            units: units.shared(),
-            ..self.context.request(claimed)
-        });
+        let next_batch = self.next_batch().filter(|_| may_commit);
+        let next = next_batch.as_ref().and_then(|(message, batch)| self.reserve(message, batch, inbox));
+        let claimed = next.as_ref().map(|(context, decoded)| [context.claimed(decoded)]);
+        let next =
+            next.as_ref().zip(claimed.as_ref()).map(|((context, _), claimed)| context.request(claimed));
         let begun = Instant::now();
         let guard = Guard {
             consumer,
@@ -102,6 +98,9 @@ impl<'a, DB: Store> Executor<'a, DB> {
         };
         let mut guarded = inbox.guard(&guard).await;
         self.times.commit += begun.elapsed();
+        if self.context.batch.next.strong_count() == 0 {
+            inbox.transaction().cancel_reservation();
+        }
         if let (Ok(()), Some((waiting, closing)), false) =
             (&guarded, waiting.zip(closing.as_ref()), may_commit)
         {
@@ -116,21 +115,6 @@ impl<'a, DB: Store> Executor<'a, DB> {
             .await;
         }
         self.answer(guarded)
-    }
-
-    /// Reads what the claim of the next record needs, if this commit may make that claim.
-    fn next_record(&self, inbox: &mut Inbox<DB>) -> Option<(DecodedMessage<'a>, BatchUnits)> {
-        let BatchContext { connections, consumer, batch, by_day, .. } = *self.context;
-        let spec = &self.handler.spec;
-        // Such a record needs a statement or a request before its claim.
-        let is_plain = !by_day && spec.format.is_none() && spec.options.lease.is_none();
-        let message = connections.next().filter(|_| is_plain && self.opening() == Opening::CombinedClaim)?;
-        let (position, mut decoded) =
-            (message.position()?, [DecodedMessage::for_claim(spec, message, batch)?]);
-        holding::assign_keys(self.handler, &mut decoded, &batch.origin);
-        let [decoded] = decoded;
-        let is_reserved = inbox.transaction().reserve((consumer, position.partition, position.offset));
-        is_reserved.then(|| (decoded, BatchUnits::of(spec, batch, &[message])))
     }
 
     /// Returns the progress to write, in partition order, so that transactions cannot deadlock over the rows.

@@ -20,6 +20,7 @@ mod claim;
 mod final_answers;
 mod finish;
 mod handle;
+mod next;
 mod order;
 mod parking;
 mod predecessor;

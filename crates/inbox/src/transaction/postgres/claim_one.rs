@@ -6,19 +6,13 @@
 //! |--:|---|---|
 //! | 3 | On a connection's first uses | `BEGIN`; the claim; the guard and `COMMIT` |
 //! | 2 | On a cached connection | `BEGIN` and the claim; the guard and `COMMIT` |
-//! | 1 | While its partition has a backlog and a connection | The guard, `COMMIT`, and the next record's `BEGIN` and claim |
-//!
-//! 1. **A record gets only the claim that it would have made itself.** Any other is rolled back first. Checked by
-//!    `a_claim_for_another_record_is_rolled_back`.
-//! 2. **A failure of the next claim says nothing about the commit before it.** That record claims again. Checked by
-//!    `a_commit_neither_waits_for_the_next_key_nor_fails_with_it`.
-//! 3. **No transaction waits for a record that does not come.** Checked by `an_unused_claim_releases_its_key`.
+//! | 1 | In a [chain](super::chain) | The guard, `COMMIT`, and the next message's `BEGIN` and claim |
 
-use std::fmt::Write as _;
+use std::sync::Arc;
 
-use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
+use super::chain::NextTransaction;
 use super::claim::Claimed;
 use super::literal::{self, NULL};
 use super::units;
@@ -28,30 +22,51 @@ use crate::transaction::Tracking;
 use crate::transaction::claim::{Claim, ClaimRequest};
 use crate::transaction::server_run::STARTED_MS;
 use crate::transaction::tracking::multirange;
-use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Millis, NextOffset};
+use handstamp_core::partition::TrackedPartition;
+use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset};
 
-/// How long the next record's claim may wait for a lock, and so delay the answer to a COMMIT.
-const PATIENCE: Millis = Millis(50);
-
-/// A transaction that a commit has begun for the next record.
+/// What a successful claim has found out that also holds for the rest of its chain.
 #[derive(Debug)]
-pub(super) struct NextTransaction {
-    begin: String,
-    arguments: String,
-    /// The result of its claim, unless that failed.
-    pub(super) row: Option<PgRow>,
+pub(super) struct SingleClaim {
+    pub(super) consumer: ConsumerId,
+    name: String,
+    definition: String,
+    partition: Option<Arc<TrackedPartition>>,
+    uses_snapshot: bool,
+    deadlock_timeout: String,
+    started_ms: Option<i64>,
 }
 
-impl NextTransaction {
-    /// Returns the statements to append to a COMMIT. `begin` and `lock_timeout` are those of the committing transaction.
-    pub(super) fn script(begin: String, lock_timeout: Millis, request: &ClaimRequest<'_>) -> (String, Self) {
-        let (arguments, Millis(patience), Millis(usual)) =
-            (arguments(request), PATIENCE.min(lock_timeout), lock_timeout);
-        // The guard has just checked that the row covers what was acknowledged, and the next guard checks it again.
-        let script = format!(
-            "; {begin}; SET LOCAL lock_timeout = {patience}; {arguments}, '0', '{{}}', '{usual}', NULL, NULL)"
-        );
-        (script, Self { begin, arguments, row: None })
+impl SingleClaim {
+    /// Returns whether it has found out all that this request needs.
+    pub(super) fn is_like(&self, request: &ClaimRequest<'_>) -> bool {
+        (&*self.name, &*self.definition) == (request.consumer, request.definition)
+            && self.partition.as_ref() == request.partitions.first().map(|tracking| &tracking.partition)
+            && self.started_ms.is_some() == request.checks_server
+            && !request.by_day
+    }
+
+    pub(super) fn result(
+        self,
+        request: &ClaimRequest<'_>,
+        is_new: bool,
+        xid: String,
+        lock_timeout: String,
+        has_checked_job: bool,
+    ) -> (Self, Claimed, Claim) {
+        let claim = Claim {
+            consumer: Some(self.consumer),
+            found: vec![ClaimStatus { inserted: is_new, ..ClaimStatus::default() }],
+            ages: Vec::new(),
+            answered: Vec::new(),
+            rows: expected_rows(request),
+            uses_snapshot: self.uses_snapshot,
+            has_entered_units: request.units.is_some(),
+            has_checked_job,
+            server_started_ms: self.started_ms,
+        };
+        let (deadlock_timeout, started_ms) = (self.deadlock_timeout.clone(), self.started_ms);
+        (self, Claimed { xid, lock_timeout, deadlock_timeout, started_ms, batch: None }, claim)
     }
 }
 
@@ -61,80 +76,71 @@ pub(super) async fn claim(
     begin: Option<&str>,
     next: Option<Box<NextTransaction>>,
     request: &ClaimRequest<'_>,
-) -> sqlx::Result<Option<(Claimed, Claim)>> {
-    let (arguments, mut script) = (arguments(request), String::new());
+) -> sqlx::Result<Option<(SingleClaim, Claimed, Claim)>> {
+    let mut script = String::new();
     if let Some(next) = next {
-        if let Some(row) = next.row.filter(|_| Some(&*next.begin) == begin && next.arguments == arguments)
-            && let Some(claimed) = read(&row, request)?
-        {
+        if let Some(claimed) = next.into_claim(begin, request)? {
             return Ok(Some(claimed));
         }
         script.push_str("ROLLBACK; ");
     }
-    let (acknowledged, relied) = match request.partitions {
-        [Tracking { acknowledged, ahead, .. }] => (*acknowledged, multirange(&ahead.relied)),
-        _ => (0, "{}".to_owned()),
-    };
     script.extend(begin.into_iter().flat_map(|begin| [begin, "; "]));
-    let [job, token] =
-        [request.job.map(|job| job.id), request.job.map(|job| job.token.into())].map(literal::number);
-    let _ = write!(script, "{arguments}, '{acknowledged}', '{relied}', NULL, {job}, {token})");
+    script.push_str(&call(request));
     script.extend([", ", STARTED_MS].into_iter().filter(|_| request.checks_server));
-    let rows = connection.fetch_all(AssertSqlSafe(script)).await?;
-    read(rows.last().ok_or(sqlx::Error::RowNotFound)?, request)
-}
-
-/// Returns the start of the call, with all that identifies the message.
-fn arguments(request: &ClaimRequest<'_>) -> String {
-    let (message, fingerprint) = (&request.messages[0], request.messages[0].remembered());
-    let order_keys: Vec<_> = message.order_keys().map(literal::element).collect();
-    let unit = request.units.and_then(|locks| units::lock_ids(request.consumer, locks).pop());
-    let place = message.place.map_or_else(
-        || [NULL; 6].join(", "),
-        |place| {
-            let tracked = &request.partitions[place.part].partition;
-            let (topic, cluster) = (literal::text(&tracked.topic), literal::text(&tracked.cluster));
-            let (topic_id, partition, incarnation) =
-                (tracked.topic_id, tracked.partition, tracked.incarnation);
-            format!("{topic}, {cluster}, '{topic_id}', '{partition}', '{incarnation}', '{}'", place.offset.0)
-        },
-    );
-    format!(
-        "SELECT {}({}, {}, {}, {}, {}, {}, {}, E'{{{}}}', {}, {place}",
-        here("handstamp.claim_one"),
-        literal::text(request.consumer),
-        literal::text(request.definition),
-        request.by_day,
-        literal::bytes(message.key),
-        literal::number(fingerprint.map(Fingerprint::primary)),
-        literal::number(fingerprint.and_then(Fingerprint::distinct_canonical)),
-        literal::number(fingerprint.and_then(|fingerprint| fingerprint.message_key.map(i64::from))),
-        order_keys.join(","),
-        literal::number(unit),
-    )
-}
-
-fn read(row: &PgRow, request: &ClaimRequest<'_>) -> sqlx::Result<Option<(Claimed, Claim)>> {
+    let row = connection.fetch_all(AssertSqlSafe(script)).await?.pop().ok_or(sqlx::Error::RowNotFound)?;
     let Some(mut values) = row.try_get::<Option<Vec<String>>, _>(0)? else { return Ok(None) };
     let has_checked_job = values.len() == 7 && values.pop().is_some_and(|may_run| may_run == "true");
     let malformed = || sqlx::Error::Decode("`claim_one` returned an unexpected result".into());
     let [consumer, is_new, xid, isolation, lock_timeout, deadlock_timeout] =
         <[String; 6]>::try_from(values).map_err(|_| malformed())?;
-    let claim = Claim {
-        consumer: Some(ConsumerId(consumer.parse().map_err(|_| malformed())?)),
-        found: vec![ClaimStatus { inserted: is_new == "true", ..ClaimStatus::default() }],
-        ages: Vec::new(),
-        answered: Vec::new(),
-        rows: expected_rows(request),
+    let claim = SingleClaim {
+        consumer: ConsumerId(consumer.parse().map_err(|_| malformed())?),
+        name: request.consumer.to_owned(),
+        definition: request.definition.to_owned(),
+        partition: request.partitions.first().map(|tracking| Arc::clone(&tracking.partition)),
         uses_snapshot: !isolation.starts_with("read"),
-        has_entered_units: request.units.is_some(),
-        has_checked_job,
-        server_started_ms: request.checks_server.then(|| row.try_get(1)).transpose()?,
+        deadlock_timeout,
+        started_ms: request.checks_server.then(|| row.try_get(1)).transpose()?,
     };
-    Ok(Some((
-        Claimed { xid, lock_timeout, deadlock_timeout, started_ms: claim.server_started_ms, batch: None },
-        claim,
-    )))
+    Ok(Some(claim.result(request, is_new == "true", xid, lock_timeout, has_checked_job)))
+}
+
+fn call(request: &ClaimRequest<'_>) -> String {
+    let place = request.messages[0].place.map_or_else(
+        || format!("{}, '0', '{{}}'", [NULL; 6].join(", ")),
+        |place| {
+            let Tracking { partition, acknowledged, ahead, .. } = &request.partitions[place.part];
+            let TrackedPartition { topic, cluster, topic_id, partition, incarnation } = &**partition;
+            let (topic, cluster, relied) = (literal::text(topic), literal::text(cluster), multirange(&ahead.relied));
+            let offset = place.offset.0;
+            format!("{topic}, {cluster}, '{topic_id}', '{partition}', '{incarnation}', '{offset}', '{acknowledged}', '{relied}'")
+        },
+    );
+    format!(
+        "SELECT {}({}, {}, {}, {}, {place}, NULL, {}, {})",
+        here("handstamp.claim_one"),
+        literal::text(request.consumer),
+        literal::text(request.definition),
+        request.by_day,
+        key_arguments(request),
+        literal::number(request.job.map(|job| job.id)),
+        literal::number(request.job.map(|job| job.token.into())),
+    )
+}
+
+/// Returns the message's key, its three hashes, its order keys and the lock of its unit.
+pub(super) fn key_arguments(request: &ClaimRequest<'_>) -> String {
+    let (message, fingerprint) = (&request.messages[0], request.messages[0].remembered());
+    let order_keys: Vec<_> = message.order_keys().map(literal::element).collect();
+    format!(
+        "{}, {}, {}, {}, E'{{{}}}', {}",
+        literal::bytes(message.key),
+        literal::number(fingerprint.map(Fingerprint::primary)),
+        literal::number(fingerprint.and_then(Fingerprint::distinct_canonical)),
+        literal::number(fingerprint.and_then(|fingerprint| fingerprint.message_key.map(i64::from))),
+        order_keys.join(","),
+        literal::number(request.units.and_then(|locks| units::lock_ids(request.consumer, locks).pop())),
+    )
 }
 
 /// Returns progress rows that lead to the same decisions as the real ones, once a statement has found those as expected.

@@ -11,7 +11,7 @@ use sqlx::postgres::PgDatabaseError;
 use sqlx::{AssertSqlSafe, Either, Executor as _, PgConnection};
 
 use super::TransactionState;
-use super::claim_one::NextTransaction;
+use super::chain::NextTransaction;
 use super::literal::{self, NULL, text};
 use super::role::USE_HANDLER_ROLE;
 use super::settings::begin_for_rollback;
@@ -49,10 +49,10 @@ pub(super) async fn commit(
         let _ = write!(script, "{}; ", here(USE_HANDLER_ROLE));
     }
     script.push_str("COMMIT");
-    if let (Some(request), Some(begin), Some(lock_timeout)) =
-        (guard.next, state.combined_begin.take(), state.lock_timeout)
+    if let (Some(request), Some(claim), Some(begin), Some(settings)) =
+        (guard.next, state.single_claim.take(), state.combined_begin.take(), state.chained_settings)
     {
-        let (statements, next) = NextTransaction::script(begin, lock_timeout, request);
+        let (statements, next) = NextTransaction::script(claim, begin, settings, request);
         script.push_str(&statements);
         state.next = Some(Box::new(next));
     }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 pub(super) const NULL: &str = "NULL";
 
 pub(super) fn text(value: &str) -> String {
-    let mut literal = "E'".to_owned();
+    let mut literal = String::with_capacity(4 * value.len() + 3) + "E'";
     for byte in value.bytes() {
         if byte.is_ascii_alphanumeric() {
             literal.push(byte.into());

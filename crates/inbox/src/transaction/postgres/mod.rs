@@ -1,3 +1,4 @@
+mod chain;
 mod claim;
 mod claim_in_order;
 mod claim_one;
@@ -17,9 +18,10 @@ use sqlx::{
     AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, Postgres, Row as _, SqlSafeStr,
 };
 
+use self::chain::NextTransaction;
 use self::claim::{Claimed, Scans};
-use self::claim_one::NextTransaction;
-use self::settings::SessionCache;
+use self::claim_one::SingleClaim;
+use self::settings::{LocalSettings, SessionCache};
 use self::sharing::BatchBaseline;
 use super::Isolation;
 use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore, Ending, Opening};
@@ -66,8 +68,12 @@ pub struct TransactionState {
     batch: Option<BatchBaseline>,
     /// Whether it is a savepoint in the application's transaction, which handles its own lock waits.
     is_joined: bool,
-    /// The statements that begin it, if they are sent with the claim. A commit may repeat them.
+    /// The statements that begin it, if they are sent with the claim.
     combined_begin: Option<String>,
+    /// Its settings, if they are all that a chained transaction must repeat of those statements.
+    chained_settings: Option<LocalSettings>,
+    /// Set unless it needed the general claim. The next message then probably does too, and is not chained.
+    single_claim: Option<SingleClaim>,
     /// Before the claim, the transaction that the previous commit began. After the guard, the one that this commit began.
     next: Option<Box<NextTransaction>>,
 }
@@ -111,6 +117,8 @@ impl ClaimStore for Postgres {
         script.extend(options.signals_fallback.map(sharing::signal_fallback));
         if options.opening == Opening::CombinedClaim && is_counted {
             (mark.combined_begin, mark.next) = (Some(script.join("; ")), next.take());
+            mark.chained_settings =
+                session.local(options.limit).filter(|_| options.signals_fallback.is_none());
             return Ok(());
         }
         if next.take().is_some() {
@@ -174,16 +182,14 @@ impl ClaimStore for Postgres {
     ) -> sqlx::Result<Claim> {
         let mut claimed = None;
         if request.is_single() {
-            claimed = claim_one::claim(connection, mark.combined_begin.as_deref(), mark.next.take(), request)
-                .await?;
-            if claimed.is_some() {
-                mark.scans = Scans::Unchanged;
-            } else {
-                // The next record probably needs the general claim too, so this commit does not claim it.
-                mark.combined_begin = None;
-                if mark.scans != Scans::Unchanged {
-                    connection.execute(SCANS_OFF).await?;
-                }
+            let begin = mark.combined_begin.as_deref();
+            if let Some((single, transaction, claim)) =
+                claim_one::claim(connection, begin, mark.next.take(), request).await?
+            {
+                (mark.scans, mark.single_claim, claimed) =
+                    (Scans::Unchanged, Some(single), Some((transaction, claim)));
+            } else if mark.scans != Scans::Unchanged {
+                connection.execute(SCANS_OFF).await?;
             }
         }
         let (Claimed { xid, lock_timeout, deadlock_timeout, batch, .. }, mut claim) = match claimed {

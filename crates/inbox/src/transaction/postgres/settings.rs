@@ -29,8 +29,8 @@ pub struct Settings {
     statement: Limit,
     lock: Limit,
     idle: Limit,
-    /// `client_connection_check_interval`, if the server supports it.
-    client_check: Option<Limit>,
+    /// The `client_connection_check_interval` of a transaction.
+    client_check: Limit,
     is_serializable: bool,
     /// Whether the database has a trigger or constraint that can run at COMMIT.
     has_deferred_triggers: bool,
@@ -44,7 +44,7 @@ type Limit = i64;
 /// How often a running statement checks that the worker is still connected. Without the check, the statement of a dead
 /// worker or a closed connection keeps its keys until it ends.
 const CLIENT_CHECK: Limit = 1_000;
-/// Servers on some other systems refuse `client_connection_check_interval`.
+/// Servers on some other systems refuse any `client_connection_check_interval` but 0.
 const CAN_CHECK_CLIENT: &str = "version() LIKE '%linux%'";
 
 impl SessionCache {
@@ -60,6 +60,12 @@ impl SessionCache {
 
     pub(super) fn can_restore_scans(&self) -> bool {
         matches!(self, Self::Known(Settings { can_restore_scans: true, .. }))
+    }
+
+    /// Returns the values that [`Self::settings`] sets, if the connection's own are known.
+    pub(super) fn local(&self, limit: Duration) -> Option<LocalSettings> {
+        let Self::Known(settings) = self else { return None };
+        Some(Limits::for_handlers_of(limit).compared_with(settings))
     }
 
     /// Returns the statements that follow BEGIN. They only tighten settings: shorter timeouts stay, and
@@ -85,11 +91,11 @@ impl SessionCache {
             }
             Self::Met => {
                 let settings = Settings::read(connection).await?;
-                let begin = limits.compared_with(&settings);
+                let begin = limits.compared_with(&settings).statements();
                 *self = Self::Known(settings);
                 begin
             }
-            Self::Known(settings) => limits.compared_with(settings),
+            Self::Known(settings) => limits.compared_with(settings).statements(),
         })
     }
 }
@@ -100,7 +106,7 @@ impl Settings {
             .map(|setting| format!("({})::int8", in_milliseconds(setting)));
         let read = format!(
             "SELECT current_setting('synchronous_commit') = 'remote_apply', {},
-                    CASE WHEN {CAN_CHECK_CLIENT} THEN ({})::int8 END,
+                    coalesce(LEAST(nullif({}, 0), CASE WHEN {CAN_CHECK_CLIENT} THEN {CLIENT_CHECK} END), 0)::int8,
                     current_setting('default_transaction_isolation') = 'serializable',
                     EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable),
                     current_setting('enable_seqscan') = 'on' AND current_setting('enable_bitmapscan') = 'on'
@@ -132,6 +138,33 @@ impl Settings {
     }
 }
 
+/// The values that a transaction sets for itself.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LocalSettings {
+    synchronous_commit: &'static str,
+    statement: Limit,
+    lock: Limit,
+    idle: Limit,
+    client_check: Limit,
+}
+
+impl LocalSettings {
+    fn statements(self) -> String {
+        let Self { synchronous_commit, statement, lock, idle, client_check } = self;
+        format!(
+            "SET LOCAL synchronous_commit = {synchronous_commit}; SET LOCAL statement_timeout = {statement}; \
+             SET LOCAL lock_timeout = {lock}; SET LOCAL idle_in_transaction_session_timeout = {idle}; \
+             SET LOCAL client_connection_check_interval = {client_check}"
+        )
+    }
+
+    /// Returns the last arguments of `handstamp.claim_next`.
+    pub(super) fn arguments(self) -> String {
+        let Self { synchronous_commit, statement, lock, idle, client_check } = self;
+        format!("'{synchronous_commit}', '{statement}', '{lock}', '{idle}', '{client_check}'")
+    }
+}
+
 /// A transaction's server-side timeouts.
 struct Limits {
     statement: Limit,
@@ -151,17 +184,15 @@ impl Limits {
         Self { statement: milliseconds(1_000), lock: 5_000, idle: milliseconds(5_000) }
     }
 
-    fn compared_with(&self, settings: &Settings) -> String {
-        let Settings { synchronous_commit, statement, lock, idle, client_check, .. } = settings;
-        let lock = shorter(shorter(self.lock, *lock), statement - statement / 4);
-        let (statement, idle) = (shorter(self.statement, *statement), shorter(self.idle, *idle));
-        let client_check = client_check.map_or_else(String::new, |theirs| {
-            format!("; SET LOCAL client_connection_check_interval = {}", shorter(CLIENT_CHECK, theirs))
-        });
-        format!(
-            "SET LOCAL synchronous_commit = {synchronous_commit}; SET LOCAL statement_timeout = {statement}; \
-             SET LOCAL lock_timeout = {lock}; SET LOCAL idle_in_transaction_session_timeout = {idle}{client_check}"
-        )
+    fn compared_with(&self, settings: &Settings) -> LocalSettings {
+        let Settings { synchronous_commit, statement, lock, idle, client_check, .. } = *settings;
+        LocalSettings {
+            synchronous_commit,
+            statement: shorter(self.statement, statement),
+            lock: shorter(shorter(self.lock, lock), statement - statement / 4),
+            idle: shorter(self.idle, idle),
+            client_check,
+        }
     }
 
     fn compared_by_procedure(&self) -> String {
