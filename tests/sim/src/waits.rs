@@ -4,13 +4,16 @@
 //! retries, for the messages that its lane had by then, and for one batch of every other lane before each of those.
 //!
 //! On Kafka, the unit is a sub-lane. Those take turns, so each may pass a ready record once.
+//!
+//! A queue's message that a batch announces takes its turn then. For [`MAX_CHAIN`], it may pass others and be passed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use handstamp_flow::queue::{QueueAction, QueueEvent, Ticket};
+use handstamp_flow::queue::{QueueAction, QueueBatch, QueueEvent, Ticket};
 use handstamp_flow::{
-    Action, BatchId, BatchMode, BatchReport, Epoch, Event, Offset, Order, OrderKey, Outcome, TopicPartition,
+    Action, BatchId, BatchMode, BatchReport, Epoch, Event, MAX_CHAIN, Offset, Order, OrderKey, Outcome,
+    TopicPartition,
 };
 
 use crate::check::{Checked, ensure};
@@ -40,6 +43,8 @@ struct Lane<M> {
     tried: BTreeSet<M>,
     /// Maps each ready message to the lane's newest at the time when it became ready.
     ready: BTreeMap<M, M>,
+    /// Until when each announced message has had its turn.
+    announced: BTreeMap<M, u64>,
     /// Each ready record, with the sub-lanes that have passed it.
     passers: BTreeSet<(M, u16)>,
     /// The running batches that occupy several of its sub-lanes.
@@ -57,6 +62,7 @@ impl<M: Copy + Ord> Lane<M> {
             units: BTreeMap::new(),
             tried: BTreeSet::new(),
             ready: BTreeMap::new(),
+            announced: BTreeMap::new(),
             passers: BTreeSet::new(),
             joint: BTreeSet::new(),
             passed: 0,
@@ -109,6 +115,7 @@ impl<L: Copy + Ord + Debug, M: Copy + Ord + Debug> Waits<L, M> {
         let is_lent = lane.lends_sub_lanes();
         let mut older = lane.ready.iter().filter(|(_, newest)| **newest < first).map(|(message, _)| *message);
         let passed = older.find(|message| match sub_lane {
+            _ if lane.announced.contains_key(message) || lane.announced.contains_key(&first) => false,
             Some(sub_lane) if lane.units[message].or(lane.units[&first]).is_some() => {
                 !is_lent && !lane.passers.insert((*message, sub_lane))
             }
@@ -131,6 +138,22 @@ impl<L: Copy + Ord + Debug, M: Copy + Ord + Debug> Waits<L, M> {
             lane.turns -= 1;
         }
         Ok(())
+    }
+
+    /// Checks whom an announced message passes.
+    fn announce(&mut self, now: u64, (own, next): (L, M)) -> Checked {
+        let Some(lane) = self.lanes.get_mut(&own) else { return Ok(()) };
+        let is_passed =
+            |(message, newest): &(&M, &M)| **newest < next && !lane.announced.contains_key(message);
+        let passed = lane.ready.iter().find(is_passed).map(|(message, _)| *message);
+        lane.announced.insert(next, now + MAX_CHAIN.0);
+        ensure(passed.is_none(), Invariant::BoundedWait, || {
+            format!("{next:?} is announced before {passed:?}")
+        })
+    }
+
+    fn end_announcements(&mut self, now: u64) {
+        self.lanes.values_mut().for_each(|lane| lane.announced.retain(|_, until| now < *until));
     }
 
     fn started(&mut self, batch: BatchId, messages: Vec<(L, M)>) {
@@ -269,6 +292,7 @@ impl QueueWaits {
     }
 
     pub(crate) fn actions(&mut self, now: u64, actions: &[QueueAction], knows_outage: bool) -> Checked {
+        self.end_announcements(now);
         for action in actions {
             match action {
                 QueueAction::Start(batch) => {
@@ -282,6 +306,11 @@ impl QueueWaits {
                 QueueAction::GiveBack(tickets) => tickets.iter().for_each(|ticket| self.remove((), *ticket)),
                 QueueAction::Close(_) => self.close(|()| true),
                 _ => {}
+            }
+        }
+        for action in actions {
+            if let QueueAction::Start(QueueBatch { next: Some(next), .. }) = action {
+                self.announce(now, ((), *next))?;
             }
         }
         self.check_idle(now, QUEUE_IDLE, |_| !knows_outage)
