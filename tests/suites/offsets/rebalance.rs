@@ -103,8 +103,13 @@ async fn assert_handled_once(configure: Configure) {
         Notice::Done { disposition, .. } => Some(*disposition),
         _ => None,
     });
-    let handled: Vec<_> = handled.collect();
-    assert_eq!(handled, vec![Disposition::Applied; group.written]);
+    let (applied, others): (Vec<_>, Vec<_>) = handled.partition(|it| *it == Disposition::Applied);
+    let story: Vec<_> = group
+        .heard
+        .iter()
+        .filter(|notice| !matches!(notice, Notice::Done { disposition: Disposition::Applied, .. }))
+        .collect();
+    assert_eq!((applied.len(), others.len()), (group.written, 0), "{story:?}");
     assert_eq!(group.fixture.applied().await, ids("e", 0..group.written));
 }
 
