@@ -1,6 +1,6 @@
 //! Reads what decides whether a webhook's event runs at once.
 
-use crate::db::consumer::HEARTBEAT_TIMEOUT;
+use crate::db::consumer::{HAS_WORKER, HEARTBEAT_TIMEOUT};
 use crate::db::{Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, TransactionStore};
@@ -21,21 +21,17 @@ pub(crate) async fn standing<DB: TransactionStore>(
     consumer: &str,
     digest: Option<[u8; 32]>,
 ) -> Result<Option<Standing>, Failure> {
-    const SELECT: &str = r#"
-        SELECT paused IS NOT NULL,
-               paused IS NOT NULL AND EXISTS (
-                   SELECT 1 FROM handstamp.heartbeats WHERE consumer = c.id AND seen_at > {unix_now} - $3
-                     AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%'),
-               {kept}
-        FROM handstamp.consumers c WHERE name = $1"#;
+    const SELECT: &str = "
+        SELECT paused IS NOT NULL, paused IS NOT NULL AND {has_worker c.id, $3}, {kept}
+        FROM handstamp.consumers c WHERE name = $1";
     const KEPT_ON_SQLITE: &str = r#"
         (SELECT id FROM handstamp.dead_letters
          WHERE consumer = c.id AND source = 'apply' AND payload_digest = $2 AND "offset" IS NULL AND closed_at IS NULL
            AND reason <> 'transaction_ended_by_handler')"#;
     let mut connection = connections.acquire().await?;
     let found: Result<Option<(bool, bool, Option<i64>)>, _> =
-        sql(expand!(SELECT, &[("kept", "handstamp.find_kept(c.id, $2)")]))
-            .sqlite(expand!(SELECT, &[("kept", KEPT_ON_SQLITE)]))
+        sql(expand!(SELECT, &[HAS_WORKER, ("kept", "handstamp.find_kept(c.id, $2)")]))
+            .sqlite(expand!(SELECT, &[HAS_WORKER, ("kept", KEPT_ON_SQLITE)]))
             .bind(consumer)
             .bind(digest.as_ref().map(<[u8; 32]>::as_slice))
             .bind(HEARTBEAT_TIMEOUT)

@@ -81,3 +81,11 @@ pub(crate) fn unknown(name: &str, names: &[String]) -> Failure {
 
 /// The age in seconds at which a worker's last heartbeat no longer counts as a sign of life.
 pub const HEARTBEAT_TIMEOUT: i64 = 30;
+
+/// Whether a worker of a consumer has reported within some seconds, and has not exited. JSON escapes the quotes in a text,
+/// so only the fields of `WorkerStatus` match. The routine `lacks_worker` has a copy.
+pub(crate) const HAS_WORKER: (&str, &str) = (
+    "has_worker id, seconds",
+    r#"EXISTS (SELECT 1 FROM handstamp.heartbeats WHERE consumer = {id} AND seen_at > {unix_now} - {seconds}
+                 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')"#,
+);

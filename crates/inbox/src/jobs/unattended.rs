@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
-use crate::db::consumer::HEARTBEAT_TIMEOUT;
-use crate::db::{Session, Syntax, Timed as _, Value, hints, prepare_search, sql};
+use crate::db::consumer::{HAS_WORKER, HEARTBEAT_TIMEOUT};
+use crate::db::{Session, Syntax, Timed as _, Value, expand, hints, prepare_search, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use crate::waiting::DIRECT_SOURCE;
@@ -29,11 +29,10 @@ pub(crate) async fn check(session: &mut dyn Session, consumer: &str) -> sqlx::Re
     }
     let lacks_worker = match session.syntax() {
         Syntax::Postgres => "SELECT * FROM handstamp.lacks_worker($1, $2)",
-        Syntax::Sqlite => {
-            r#"SELECT '' WHERE NOT EXISTS (
-                   SELECT 1 FROM handstamp.heartbeats WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)
-                     AND seen_at > {unix_now} - $2 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')"#
-        }
+        Syntax::Sqlite => expand!(
+            "SELECT '' FROM handstamp.consumers c WHERE name = $1 AND NOT {has_worker c.id, $2}",
+            &[HAS_WORKER]
+        ),
     };
     if session.has_rows(lacks_worker, &[consumer.into(), Value::Integer(HEARTBEAT_TIMEOUT)]).await? {
         tracing::warn!(consumer, "submitted a job that no running worker handles; {}", remedy(consumer));
@@ -57,16 +56,17 @@ pub async fn consumers<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Stri
         let mut transaction = begin_reading(pool).await?;
         prepare_search::<DB>(&mut transaction).await?;
         // CASE keeps the search from running for a consumer that has a worker.
-        let names = sql(r#"
-            SELECT name FROM handstamp.consumers c
-            WHERE CASE WHEN NOT EXISTS (SELECT 1 FROM handstamp.heartbeats WHERE consumer = c.id
-                                          AND seen_at > {unix_now} - $1 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')
-                  THEN (SELECT {unix {now} - min(replay_at)} >= $1
-                        FROM (SELECT replay_at, source FROM handstamp.dead_letters
-                              WHERE consumer BETWEEN c.id AND c.id AND replay_at IS NOT NULL AND closed_at IS NULL
-                              ORDER BY consumer, id LIMIT 1000) AS scheduled
-                        WHERE source = $2) END
-            ORDER BY name"#)
+        let names = sql(expand!(
+            "SELECT name FROM handstamp.consumers c
+             WHERE CASE WHEN NOT {has_worker c.id, $1}
+                   THEN (SELECT {unix {now} - min(replay_at)} >= $1
+                         FROM (SELECT replay_at, source FROM handstamp.dead_letters
+                               WHERE consumer BETWEEN c.id AND c.id AND replay_at IS NOT NULL AND closed_at IS NULL
+                               ORDER BY consumer, id LIMIT 1000) AS scheduled
+                         WHERE source = $2) END
+             ORDER BY name",
+            &[HAS_WORKER]
+        ))
         .bind(HEARTBEAT_TIMEOUT)
         .bind(DIRECT_SOURCE)
         .fetch_all(&mut *transaction)

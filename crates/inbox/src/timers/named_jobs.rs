@@ -2,6 +2,7 @@
 //!
 //! The caller changes the timer first. That waits for a transaction that is firing it, so these statements see its job.
 
+use super::schedules::IS_PERIOD;
 use super::timing::Timing;
 use crate::db::{Session, Syntax, Value, expand};
 use crate::jobs::{JobState, JobStatus};
@@ -40,9 +41,8 @@ pub(super) async fn withdraw(
     }
     let select = expand!(
         "SELECT json_array(id, consumer, hex(order_key), hex(substr(headers, 13, 4100))) FROM {jobs}
-         WHERE (replay_at IS NOT NULL OR failed_build IS NOT NULL) AND taken = 0 AND failure_job IS NULL
-           AND NOT ($3 AND substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565})",
-        &[("jobs", JOBS_ON_SQLITE)]
+         WHERE (replay_at IS NOT NULL OR failed_build IS NOT NULL) AND taken = 0 AND failure_job IS NULL AND NOT ($3 AND {is_period})",
+        &[IS_PERIOD, ("jobs", JOBS_ON_SQLITE)]
     );
     let mut ids = Vec::new();
     for text in session.fetch(select, &values[..3]).await? {

@@ -30,15 +30,24 @@ const DROPPED_HEADERS: [&str; 3] = ["traceparent", "tracestate", Period::DUE];
 const UNFINISHED: &str = "
     SELECT true FROM handstamp.dead_letters d {indexed dead_letters_series}
     WHERE d.consumer = t.consumer AND substr(headers, 31, 22) = {series}
-      AND replay_at IS NOT NULL AND substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565}";
+      AND replay_at IS NOT NULL AND {is_period}";
+/// Whether a job's second header is [`Period::DUE`], where [`with_period`] puts it. The index `dead_letters_series` and the
+/// routine `withdraw_timer_jobs` have copies.
+pub(super) const IS_PERIOD: (&str, &str) =
+    ("is_period", "substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565}");
 const IS_IDLE: &str = "({unfinished} LIMIT 1) IS NULL";
 pub(super) const ON_POSTGRES: Fragments = &[
+    IS_PERIOD,
     ("is_idle", IS_IDLE),
     ("unfinished", UNFINISHED),
     ("series", "convert_to(substr(t.event_id, 15), 'UTF8')"),
 ];
-pub(super) const ON_SQLITE: Fragments =
-    &[("is_idle", IS_IDLE), ("unfinished", UNFINISHED), ("series", "CAST(substr(t.event_id, 15) AS BLOB)")];
+pub(super) const ON_SQLITE: Fragments = &[
+    IS_PERIOD,
+    ("is_idle", IS_IDLE),
+    ("unfinished", UNFINISHED),
+    ("series", "CAST(substr(t.event_id, 15) AS BLOB)"),
+];
 
 /// The stored schedules that this program cannot follow, each with the reason. Another program may.
 pub type Unreadable = BTreeMap<String, InvalidSchedule>;

@@ -1,7 +1,10 @@
 //! Finds a job by its id.
 //!
-//! A job usually has one row or one timer. It has several *copies* if it was submitted again while it was a timer, or by
-//! a program of 0.1. The inbox applies only one of them.
+//! A job usually has one row or one timer. It has several *copies* if it was submitted again while it was a timer, or by a
+//! program of 0.1. The inbox applies only one of them.
+//!
+//! No unique index can rule copies out. Timers have their own table, `mode = upsert` runs each of an id's payloads, and a timer
+//! that fires must not wait for an open transaction that has submitted its id.
 
 use super::job_state::{JOB_STATE, JobState};
 use super::job_status::JobStatus;

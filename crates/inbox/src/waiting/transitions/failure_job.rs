@@ -29,7 +29,7 @@ const REASON: &str = "failed_job_reason";
 const ERROR: &str = "failed_job_error";
 /// The row of the job that failed.
 const ROW_ID: &str = "failed_job_row";
-/// Is true in the failure jobs that 0.1 submitted for jobs in doubt. No migration stops its workers from submitting more.
+/// Is true in the failure jobs that 0.1 submitted for jobs in doubt.
 const MAY_HAVE_ACTED: &str = "failed_job_may_have_acted";
 
 /// Why a job ended without taking effect. The handler that `on_dead` names can take it as an argument.
