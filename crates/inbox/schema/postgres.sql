@@ -933,73 +933,16 @@ BEGIN
     END CASE;
 END $function$;
 
--- Claims the next message of a chain, and makes its transaction's settings. It waits at most 50 ms for a lock. Returns
--- whether the key is new, the transaction's id and its lock timeout, or null if the caller must roll back and claim again.
---
--- `place` is the message's offset if `of_topic` is set, and its job's row if `tried` is. Called by `chain::NextTransaction`.
-CREATE OR REPLACE FUNCTION handstamp.claim_next(
-    owner smallint,
-    event_key bytea,
-    raw_hash bigint,
-    canonical_hash bigint,
-    key_hash integer,
-    order_keys bytea[],
-    unit_lock bigint,
-    of_topic text,
-    of_partition integer,
-    place bigint,
-    tried integer,
-    commit_mode text,
-    statement_ms text,
-    lock_ms text,
-    idle_ms text,
-    client_check_ms text
-)
- RETURNS text
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-DECLARE
-    is_new boolean;
-BEGIN
-    commit_mode := concat(
-        set_config('synchronous_commit', commit_mode, true), set_config('statement_timeout', statement_ms, true),
-        set_config('lock_timeout', '50', true), set_config('idle_in_transaction_session_timeout', idle_ms, true),
-        set_config('client_connection_check_interval', client_check_ms, true));
-    IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN RETURN NULL; END IF;
-    INSERT INTO handstamp.inbox (at, consumer, key, fingerprint, canonical, message_key)
-    VALUES ((date_part('epoch', now()) - 1577836800)::int4, owner, event_key, raw_hash, canonical_hash, key_hash)
-    ON CONFLICT DO NOTHING;
-    is_new := FOUND;
-    -- These come last, because the insert may have waited for a transaction that changed their answer.
-    IF tried IS NULL THEN
-        PERFORM WHERE NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = owner AND order_key = ANY (order_keys))
-            AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
-                            WHERE d.consumer = owner AND d.event_key = claim_next.event_key
-                              AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
-            AND (of_topic IS NULL OR (
-                SELECT passed <= place AND NOT ahead @> place FROM handstamp.progress
-                WHERE consumer = owner AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
-                ORDER BY partition DESC LIMIT 1));
-    ELSE
-        PERFORM FROM handstamp.dead_letters
-        WHERE id = place AND (closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
-                              AND (taken > 0 OR replay_at <= now())) IS TRUE;
-    END IF;
-    IF NOT FOUND THEN RETURN NULL; END IF;
-    RETURN concat_ws(' ', is_new, pg_current_xact_id(), set_config('lock_timeout', lock_ms, true));
-END $function$;
-
 -- Claims the key of one message that nothing holds back, so that a text query can send BEGIN and the claim together.
--- Returns null and writes nothing in any other case, which the general claim then handles. `claim_one` reads the result.
+-- Returns null and leaves no key in any other case, which the general claim then handles. `claim_one` reads the result.
 --
 -- `of_topic` is null if progress is not tracked. Otherwise the progress row must cover `acknowledged` and `relied`, and
 -- must not have the message's offset. `lock_ms` replaces the lock timeout once the key is claimed.
 --
--- `job` is the row of a leased job, which nothing holds back. A seventh result then says whether it passes the test
--- of `count_runnable` with `tried`.
+-- `job` is the row of a leased job, which nothing holds back. It must pass the test of `count_runnable` with `tried`.
+--
+-- A chain's later claims pass the consumer's id as `owner`, and the transaction's `settings`. They check neither the
+-- consumer's name nor the progress row's identity.
 CREATE OR REPLACE FUNCTION handstamp.claim_one(
     of_name text,
     definition text,
@@ -1020,7 +963,9 @@ CREATE OR REPLACE FUNCTION handstamp.claim_one(
     relied int8multirange,
     lock_ms text,
     job bigint DEFAULT NULL::bigint,
-    tried integer DEFAULT NULL::integer
+    tried integer DEFAULT NULL::integer,
+    owner smallint DEFAULT NULL::smallint,
+    settings text[] DEFAULT NULL::text[]
 )
  RETURNS text[]
  LANGUAGE plpgsql
@@ -1029,59 +974,70 @@ CREATE OR REPLACE FUNCTION handstamp.claim_one(
  SET plan_cache_mode TO 'force_generic_plan'
 AS $function$
 DECLARE
-    owner pg_catalog.int2;
     is_new boolean;
-    may_run pg_catalog.text[];
+    unused pg_catalog.text;
 BEGIN
-    -- As `units::try_lock`. Citus needs the general claim's checks.
-    IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR current_setting('handstamp.unit_was_busy', true) = 'on' THEN
+    IF owner IS NOT NULL THEN
+        unused := concat(
+            set_config('synchronous_commit', settings[1], true), set_config('statement_timeout', settings[2], true),
+            set_config('lock_timeout', settings[3], true), set_config('idle_in_transaction_session_timeout', settings[4], true),
+            set_config('client_connection_check_interval', settings[5], true));
+    -- Citus needs the general claim's checks.
+    ELSIF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR current_setting('handstamp.unit_was_busy', true) = 'on' THEN
         RETURN NULL;
-    ELSIF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN
-        lock_ms := set_config('handstamp.unit_was_busy', 'on', true);
-        RETURN NULL;
-    END IF;
-    -- A duplicate is checked again, because it may have waited for a transaction that processed this offset.
-    LOOP
-        IF job IS NOT NULL THEN
-            SELECT id INTO owner FROM handstamp.consumers WHERE name = of_name AND key_definition = definition;
-        ELSE
-            SELECT id INTO owner FROM handstamp.consumers c
-            WHERE name = of_name AND key_definition = definition
-              AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY (order_keys))
-              AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
-                              WHERE d.consumer = c.id AND d.event_key = claim_one.event_key
-                                AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
-              AND (of_topic IS NULL OR (
-                  SELECT cluster = of_cluster AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged
-                         AND passed <= of_offset AND NOT ahead @> of_offset
-                         AND (isempty(relied) OR ahead + int8multirange(int8range(NULL, next)) @> relied)
-                  FROM handstamp.progress
-                  WHERE consumer = id AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
-                  ORDER BY partition DESC LIMIT 1));
-        END IF;
+    ELSE
+        SELECT id INTO owner FROM handstamp.consumers
+        WHERE name = of_name AND key_definition = definition AND (of_topic IS NULL OR (
+            SELECT cluster = of_cluster AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged
+                   AND passed <= of_offset AND NOT ahead @> of_offset
+                   AND (isempty(relied) OR ahead + int8multirange(int8range(NULL, next)) @> relied)
+            FROM handstamp.progress
+            WHERE consumer = id AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
+            ORDER BY partition DESC LIMIT 1));
         IF NOT FOUND THEN RETURN NULL; END IF;
-        EXIT WHEN NOT is_new;
-        IF by_day THEN
-            INSERT INTO handstamp.inbox_by_day (at, consumer, key, fingerprint, canonical, message_key)
-            VALUES ((date_part('epoch', now()) - 1577836800)::int4, owner, event_key, raw_hash, canonical_hash, key_hash)
-            ON CONFLICT DO NOTHING;
-        ELSE
-            INSERT INTO handstamp.inbox (at, consumer, key, fingerprint, canonical, message_key)
-            VALUES ((date_part('epoch', now()) - 1577836800)::int4, owner, event_key, raw_hash, canonical_hash, key_hash)
-            ON CONFLICT DO NOTHING;
-        END IF;
-        is_new := FOUND;
-        EXIT WHEN is_new OR of_topic IS NULL;
-    END LOOP;
-    -- The row may have changed while the insert waited.
-    IF job IS NOT NULL THEN
-        SELECT ARRAY[(closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
-                      AND (taken > 0 OR replay_at <= now()))::text]
-        INTO may_run FROM handstamp.dead_letters WHERE id = job;
     END IF;
-    RETURN ARRAY[owner::text, is_new::text, pg_current_xact_id()::text, current_setting('transaction_isolation'),
-                 CASE WHEN lock_ms IS NULL THEN current_setting('lock_timeout') ELSE set_config('lock_timeout', lock_ms, true) END,
-                 current_setting('deadlock_timeout')] || may_run;
+    -- As `units::try_lock`.
+    IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN
+        unused := set_config('handstamp.unit_was_busy', 'on', true);
+        RETURN NULL;
+    ELSIF by_day THEN
+        INSERT INTO handstamp.inbox_by_day (at, consumer, key, fingerprint, canonical, message_key)
+        VALUES ((date_part('epoch', now()) - 1577836800)::int4, owner, event_key, raw_hash, canonical_hash, key_hash)
+        ON CONFLICT DO NOTHING;
+    ELSE
+        INSERT INTO handstamp.inbox (at, consumer, key, fingerprint, canonical, message_key)
+        VALUES ((date_part('epoch', now()) - 1577836800)::int4, owner, event_key, raw_hash, canonical_hash, key_hash)
+        ON CONFLICT DO NOTHING;
+    END IF;
+    is_new := FOUND;
+    -- These come last, because the insert may have waited for a transaction that changed their answer. A move of the keys
+    -- changes the definition, and then waits only for the transactions that have inserted.
+    IF job IS NULL THEN
+        PERFORM FROM handstamp.consumers WHERE id = owner AND key_definition = definition
+            AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = owner AND order_key = ANY (order_keys))
+            AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
+                            WHERE d.consumer = owner AND d.event_key = claim_one.event_key
+                              AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
+            AND (of_topic IS NULL OR (
+                SELECT passed <= of_offset AND NOT ahead @> of_offset FROM handstamp.progress
+                WHERE consumer = owner AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
+                ORDER BY partition DESC LIMIT 1));
+    ELSE
+        PERFORM FROM handstamp.dead_letters
+        WHERE id = job AND (closed_at IS NULL AND replays + overtaken = tried AND replay_at IS NOT NULL
+                            AND (taken > 0 OR replay_at <= now())) IS TRUE
+          AND (SELECT key_definition FROM handstamp.consumers WHERE id = owner) = definition;
+    END IF;
+    IF FOUND THEN
+        RETURN ARRAY[owner::text, is_new::text, pg_current_xact_id()::text, current_setting('transaction_isolation'),
+                     CASE WHEN lock_ms IS NULL THEN current_setting('lock_timeout') ELSE set_config('lock_timeout', lock_ms, true) END,
+                     current_setting('deadlock_timeout')];
+    ELSIF is_new AND by_day THEN
+        DELETE FROM handstamp.inbox_by_day WHERE consumer = owner AND key = event_key;
+    ELSIF is_new THEN
+        DELETE FROM handstamp.inbox WHERE consumer = owner AND key = event_key;
+    END IF;
+    RETURN NULL;
 END $function$;
 
 -- Locks a daily table against claims. Returns its key count and latest claim time, or no row if a key was claimed at or

@@ -10,8 +10,7 @@ use crate::db::{ConsumerId, Dialect};
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Place};
 
-/// Selects the rows of final answers, as the index `dead_letters_final` does. The routines `claim_one` and
-/// `claim_next` have copies.
+/// Selects the rows of final answers, as the index `dead_letters_final` does. The routine `claim_one` has a copy.
 pub(crate) const IS_FINAL: &str =
     "(outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent'))";
 

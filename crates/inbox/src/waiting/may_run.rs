@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | The searches in `dispatch`, and the routine `poll` | Which rows are due, to suggest them | A row may run before it is due |
 //! | [`may_follow`], `close_applied`, and the routine `close_held` | Whether a row may run under its predecessor's lease | A new condition also applies to successors |
-//! | [`are_unchanged`], [`backs_off`], and the routines `count_runnable`, `claim_one` and `claim_next` | Whether a lease still holds | A new condition must stop leased rows |
+//! | [`are_unchanged`], [`backs_off`], and the routines `count_runnable` and `claim_one` | Whether a lease still holds | A new condition must stop leased rows |
 //!
 //! A routine changes with a new migration. `schema/postgres.sql` has the current ones.
 

@@ -13,6 +13,7 @@ use handstamp_tests::{Cut, Proxy};
 use sqlx::{PgConnection, Postgres};
 
 use super::both::handlers::record;
+use super::both::until_count;
 use super::out_of_order::offsets;
 use super::{effects, execute, keys, new_database};
 use crate::database::{Database, server};
@@ -44,6 +45,7 @@ async fn act(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<(
         "takes a role" => "SET LOCAL ROLE pg_write_all_data",
         "has its own" => "SELECT 1 / (current_user = session_user)::int",
         "commits" => "COMMIT",
+        "moves the keys" => "UPDATE handstamp.consumers SET key_definition = 'another'",
         "fails at commit" => {
             "CREATE TABLE once (id int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO once VALUES (1), (1)"
         }
@@ -52,6 +54,13 @@ async fn act(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<(
     record(&event, conn).await?;
     sqlx::raw_sql(script).execute(conn).await.map(drop)
 }
+
+/// Rejects the event `d` as another worker would.
+const REJECT: &str = r#"
+    INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, id, '\x0264' FROM handstamp.consumers;
+    INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, headers, event_key, payload)
+    SELECT id, 'rejected', '', 1, '', '\x0264', '{"amount": 5}' FROM handstamp.consumers;
+    DELETE FROM handstamp.inbox WHERE key = '\x0264'"#;
 
 struct Lane {
     database: Database<Postgres>,
@@ -196,15 +205,25 @@ async fn a_claim_for_another_record_is_rolled_back() {
 }
 
 #[tokio::test]
+async fn a_chains_first_claim_that_waits_for_a_rejection_finds_it() {
+    let lane = Lane::new().await;
+    let mut peer = lane.database.pool.begin().await.unwrap();
+    sqlx::raw_sql(REJECT).execute(&mut *peer).await.unwrap();
+    let commit = async {
+        let waiting = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid'";
+        until_count(&lane.database, waiting, 1).await;
+        peer.commit().await.unwrap();
+    };
+    let (queue, copy) = (Origin::Queue("deposits".into()), message("d"));
+    assert_eq!(tokio::join!(Box::pin(lane.run_from(queue, &copy, None)), commit).0.unwrap(), AlreadyParked);
+    assert_eq!(keys(&lane.database).await, 2);
+}
+
+#[tokio::test]
 async fn a_claim_that_waits_for_a_rejection_finds_it() {
     let lane = Lane::new().await;
     let mut peer = lane.database.pool.begin().await.unwrap();
-    let reject = r#"
-        INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, id, '\x0264' FROM handstamp.consumers;
-        INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, headers, event_key, payload)
-        SELECT id, 'rejected', '', 1, '', '\x0264', '{"amount": 5}' FROM handstamp.consumers;
-        DELETE FROM handstamp.inbox WHERE key = '\x0264'"#;
-    sqlx::raw_sql(reject).execute(&mut *peer).await.unwrap();
+    sqlx::raw_sql(REJECT).execute(&mut *peer).await.unwrap();
     // A committed key means that the next claim has begun.
     let commit = async {
         while keys(&lane.database).await < 3 {}
@@ -224,7 +243,7 @@ async fn a_commit_does_not_claim_a_message_that_has_started_elsewhere() {
     let lane = Lane::new().await;
     let origin = Origin::Queue("deposits".into());
     let next = Arc::downgrade(&Arc::new(NextMessage { message: message("d"), origin: origin.clone() }));
-    lane.proxy.cut(Cut::Before(b"claim_next"));
+    lane.proxy.cut(Cut::Before(b"AND CHAIN"));
     let batch = Batch { origin, next, ..Batch::direct() };
     assert_eq!(
         run_alone(&lane.consumer, &lane.connections, &message("c"), &batch, pending()).await.unwrap(),
@@ -263,6 +282,14 @@ async fn a_failed_commit_claims_nothing() {
         assert_eq!(lane.assigned.progress().await.next, 2);
         assert_eq!(lane.run(&message_at("d", 2), None).await.unwrap(), Applied);
     }
+}
+
+#[tokio::test]
+async fn a_chain_ends_when_its_key_definition_changes() {
+    let lane = Lane::new().await;
+    assert_eq!(lane.announce("moves the keys", "d").await.unwrap(), Applied);
+    assert_eq!(kind(lane.run(&message_at("d", 3), None).await), FailureKind::Configuration);
+    assert_eq!(effects(&lane.database).await, ["a", "b", "moves the keys"]);
 }
 
 #[tokio::test]

@@ -122,7 +122,7 @@ async fn a_worker_that_loses_its_chains_applies_each_job_once_and_in_its_keys_or
     }
     let pool = PgPoolOptions::new().connect_lazy_with(proxy.route(server().database(database.name())));
     let worker = Running::start(Worker::builder(pool).consume_enqueued::<concurrent_note>());
-    for cut in [Cut::After(b"claim_next"), Cut::Before(b"claim_next")] {
+    for cut in [Cut::After(b"AND CHAIN"), Cut::Before(b"AND CHAIN")] {
         assert!(proxy.cut_within(cut, Duration::from_mins(1)).await, "no commit claimed the next job");
     }
     until_count(&database, "effect", 900).await;

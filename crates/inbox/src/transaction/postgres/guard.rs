@@ -52,8 +52,8 @@ pub(super) async fn commit(
     if let (Some(request), Some(claim), Some(begin), Some(settings)) =
         (guard.next, state.single_claim.take(), state.combined_begin.take(), state.chained_settings)
     {
-        let (statements, next) = NextTransaction::script(claim, begin, settings, request);
-        script.push_str(&statements);
+        let next = NextTransaction::new(claim, begin, settings, request);
+        script.extend([" AND CHAIN; ", &next.call]);
         state.next = Some(Box::new(next));
     }
     let (mut completed, mut last_row) = (0, None);

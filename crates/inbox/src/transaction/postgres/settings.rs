@@ -10,6 +10,9 @@ use handstamp_flow::Millis;
 /// How long the server waits for a ROLLBACK. The worker's own timeouts are shorter, so it has given up by then.
 const ROLLBACK_IDLE: Limit = 30_000;
 
+/// How long a claim may wait for a lock while it delays the answer to the previous COMMIT.
+const CHAINED_LOCK_WAIT: Limit = 50;
+
 /// A cache of a connection's settings outside any transaction.
 #[derive(Debug, Default)]
 pub enum SessionCache {
@@ -158,10 +161,11 @@ impl LocalSettings {
         )
     }
 
-    /// Returns the last arguments of `handstamp.claim_next`.
-    pub(super) fn arguments(self) -> String {
+    /// Returns the arguments `lock_ms` and `settings` of `handstamp.claim_one`.
+    pub(super) fn for_chain(self) -> (String, String) {
         let Self { synchronous_commit, statement, lock, idle, client_check } = self;
-        format!("'{synchronous_commit}', '{statement}', '{lock}', '{idle}', '{client_check}'")
+        let wait = lock.min(CHAINED_LOCK_WAIT);
+        (format!("'{lock}'"), format!("'{{{synchronous_commit},{statement},{wait},{idle},{client_check}}}'"))
     }
 }
 
