@@ -223,31 +223,37 @@ async fn a_restore_while_the_handler_runs_undoes_it() {
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
 }
 
-/// A member that was evicted parks a message while its new owner claims it: the owner's claim saw
-/// neither the letter nor the progress, but its guard does.
+/// A member that was evicted parks a message while its new owner claims it. If they read one key, the owner's claim waits
+/// and finds the dead letter. Otherwise only its guard does.
 #[tokio::test]
 async fn a_message_is_not_applied_while_it_is_parked() {
-    let database = new_database().await;
-    let credits = Consumer::of::<Credits>(&());
-    let assigned = Assigned::new(&database.pool, &credits).await;
-    let message = message_at("evt-1", 0);
-    let park = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
-    let holder = holding(&database, "SELECT FROM handstamp.progress FOR UPDATE").await;
-    let owner = async {
-        let zombie = blocked(&database).await;
-        let run = assigned.run(&credits, &message);
-        let release = async {
-            blocked_except(&database, zombie).await;
-            holder.close().await.unwrap();
+    for (parked_as, expected) in RACES {
+        let database = new_database().await;
+        let credits = Consumer::of::<Credits>(&());
+        let assigned = Assigned::new(&database.pool, &credits).await;
+        let (message, copy) = (message_at("evt", 0), message_at(parked_as, 0));
+        let park = Task::Park { reason: Reason::Failed, error: "no".into(), attempts: 5 };
+        let holder = holding(&database, "SELECT FROM handstamp.progress FOR UPDATE").await;
+        let owner = async {
+            let zombie = blocked(&database).await;
+            let run = assigned.run(&credits, &message);
+            let release = async {
+                blocked_except(&database, zombie).await;
+                holder.close().await.unwrap();
+            };
+            tokio::join!(run, release).0
         };
-        tokio::join!(run, release).0
-    };
-    let (parked, applied) = tokio::join!(assigned.run_task(&credits, &message, park), owner);
-    assert_eq!(parked.unwrap(), Disposition::Parked);
-    assert_eq!(kind(applied), FailureKind::Environment);
-    assert_eq!(assigned.run(&credits, &message).await.unwrap(), Disposition::AlreadyParked);
-    assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
+        let (parked, applied) = tokio::join!(assigned.run_task(&credits, &copy, park), owner);
+        assert_eq!(parked.unwrap(), Disposition::Parked);
+        assert_eq!(applied.map_err(|failure| failure.kind()), expected);
+        assert_eq!(assigned.run(&credits, &message).await.unwrap(), Disposition::AlreadyParked);
+        assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
+    }
 }
+
+/// The key under which an evicted member parks the event `evt`, and the result of its new owner.
+pub(super) const RACES: [(&str, Result<Disposition, FailureKind>); 2] =
+    [("evt", Ok(Disposition::AlreadyParked)), ("another", Err(FailureKind::Environment))];
 
 #[tokio::test]
 async fn parking_does_not_write_another_incarnation() {

@@ -10,7 +10,7 @@ use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::{Connections, Tracking};
 
 use super::both::handlers::{Commits, Credits};
-use super::faults::{blocked, blocked_except, holding};
+use super::faults::{RACES, blocked, blocked_except, holding};
 use super::{Store, effects, execute, keys, new_database};
 use crate::messages::{Assigned, kind, message_at, run_alone};
 
@@ -30,6 +30,10 @@ fn park() -> Task {
 
 /// Deals with the message at offset 5 while those below are still under way.
 async fn run_ahead(assigned: &Assigned<Store>, task: Task) -> Result<Disposition, Failure> {
+    run_ahead_as("evt", assigned, task).await
+}
+
+async fn run_ahead_as(event: &str, assigned: &Assigned<Store>, task: Task) -> Result<Disposition, Failure> {
     let ahead = OutOfOrderOffsets { relied: Offsets::default(), added: offsets(5, 6) };
     let batch = Batch {
         coordination: None,
@@ -38,7 +42,7 @@ async fn run_ahead(assigned: &Assigned<Store>, task: Task) -> Result<Disposition
         task,
         ..Batch::direct()
     };
-    run_alone(&credits(), &Connections::of(&assigned.pool), &message_at("evt-5", 5), &batch, pending()).await
+    run_alone(&credits(), &Connections::of(&assigned.pool), &message_at(event, 5), &batch, pending()).await
 }
 
 /// What has become of the progress that relies on what was done at offset 5.
@@ -126,21 +130,23 @@ async fn no_handler_runs_after_a_lost_out_of_order_commit() {
 /// As `a_message_is_not_applied_while_it_is_parked`, where the row is not raised by parking.
 #[tokio::test]
 async fn a_message_being_parked_out_of_order_is_not_applied() {
-    let database = new_database().await;
-    let assigned = Assigned::new(&database.pool, &credits()).await;
-    let holder = holding(&database, "SELECT FROM handstamp.progress FOR UPDATE").await;
-    let owner = async {
-        let zombie = blocked(&database).await;
-        let run = run_ahead(&assigned, Task::Apply);
-        let release = async {
-            blocked_except(&database, zombie).await;
-            sqlx::Connection::close(holder).await.unwrap();
+    for (parked_as, expected) in RACES {
+        let database = new_database().await;
+        let assigned = Assigned::new(&database.pool, &credits()).await;
+        let holder = holding(&database, "SELECT FROM handstamp.progress FOR UPDATE").await;
+        let owner = async {
+            let zombie = blocked(&database).await;
+            let run = run_ahead(&assigned, Task::Apply);
+            let release = async {
+                blocked_except(&database, zombie).await;
+                sqlx::Connection::close(holder).await.unwrap();
+            };
+            tokio::join!(run, release).0
         };
-        tokio::join!(run, release).0
-    };
-    let (parked, applied) = tokio::join!(run_ahead(&assigned, park()), owner);
-    assert_eq!(parked.unwrap(), Disposition::Parked);
-    assert_eq!(kind(applied), FailureKind::Environment);
-    assert_eq!(run_ahead(&assigned, Task::Apply).await.unwrap(), Disposition::AlreadyParked);
-    assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
+        let (parked, applied) = tokio::join!(run_ahead_as(parked_as, &assigned, park()), owner);
+        assert_eq!(parked.unwrap(), Disposition::Parked);
+        assert_eq!(applied.map_err(|failure| failure.kind()), expected);
+        assert_eq!(run_ahead(&assigned, Task::Apply).await.unwrap(), Disposition::AlreadyParked);
+        assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
+    }
 }
