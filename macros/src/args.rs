@@ -11,9 +11,9 @@ use crate::errors::Errors;
 use crate::spelling::nearest;
 
 /// The options that take their value in parentheses.
-const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
+const PARENTHESIZED: [&str; 3] = ["newer", "sequence", "per_tenant"];
 
-const OPTIONS: [&str; 37] = [
+const OPTIONS: [&str; 39] = [
     "consumer",
     "key",
     "format",
@@ -32,6 +32,8 @@ const OPTIONS: [&str; 37] = [
     "rate_limit",
     "around",
     "forward",
+    "tenant",
+    "per_tenant",
     "mode",
     "workers",
     "schedule",

@@ -48,6 +48,7 @@ mod rules;
 mod schedule;
 mod setting;
 mod spelling;
+mod tenant;
 mod types;
 mod version;
 mod window;

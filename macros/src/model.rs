@@ -139,6 +139,8 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.around.value.clone().map(|(path, _)| Setting::Around(path)),
         options.on_dead.value.clone().map(Setting::OnDead),
         options.forward.value.clone().map(Setting::Forward),
+        options.tenant.value.clone().map(Setting::Tenant),
+        options.per_tenant.value.map(Setting::PerTenant),
         options.workers.value.filter(|_| !matches!(mode, Some(Setting::Stored(_)))).map(Setting::Workers),
         options.schedule.value.clone().map(Setting::Schedule),
         options.key.value.as_ref().is_some_and(Key::is_request).then_some(Setting::Request),

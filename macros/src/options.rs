@@ -21,6 +21,7 @@ use crate::keyword::Keyword::{
 };
 use crate::rate_limit::RateLimit;
 use crate::schedule::{self, Declared};
+use crate::tenant::{PerTenant, TenantSource};
 use crate::version::{self, Version};
 use crate::window::{self, Retention, Source};
 
@@ -70,6 +71,8 @@ pub struct Options {
     pub around: Parsed<(Path, Option<syn::Type>)>,
     pub on_dead: Parsed<Path>,
     pub forward: Parsed<Vec<LitStr>>,
+    pub tenant: Parsed<TenantSource>,
+    pub per_tenant: Parsed<PerTenant>,
     pub redelivered_by: Parsed<Vec<Source>>,
     pub retention: Parsed<Retention>,
 }
@@ -145,6 +148,8 @@ impl Options {
             around: args.read("around", around, settings),
             on_dead: args.read("on_dead", |input| function(input, "on_dead", "refund"), settings),
             forward: args.read("forward", forward, settings),
+            tenant: args.read("tenant", TenantSource::parse, settings),
+            per_tenant: args.read("per_tenant", PerTenant::parse, settings),
             redelivered_by: args.read("redelivered_by", window::sources, settings),
             retention: args.read("retention", window::retention, settings),
         };
@@ -219,7 +224,7 @@ fn event_time(input: ParseStream) -> Result<EventTime> {
 }
 
 /// Parses an integer literal within `range`, or fails with `message`.
-fn integer<N>(input: ParseStream, range: impl RangeBounds<N>, message: impl Display) -> Result<N>
+pub fn integer<N>(input: ParseStream, range: impl RangeBounds<N>, message: impl Display) -> Result<N>
 where
     N: FromStr<Err: Display> + PartialOrd,
 {

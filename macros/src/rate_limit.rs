@@ -2,19 +2,18 @@
 
 use std::fmt;
 
+use handstamp_schedule::rate::{self, SHAPE};
 use syn::parse::ParseStream;
 use syn::{Error, LitStr, parse2};
 
 use crate::args::expression;
-use crate::duration::{self, DAY_MS};
+use crate::duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateLimit {
     pub calls: u32,
     pub period_ms: u64,
 }
-
-const SHAPE: &str = "`rate_limit` must be a string such as `\"5 per second\"` or `\"100 per 15 minutes\"`";
 
 impl RateLimit {
     pub fn parse(input: ParseStream) -> syn::Result<Self> {
@@ -24,14 +23,7 @@ impl RateLimit {
     }
 
     fn of(text: &str) -> Result<Self, &'static str> {
-        let (calls, period) = text.split_once(" per ").ok_or(SHAPE)?;
-        let period_ms =
-            duration::milliseconds(period).or_else(|_| duration::milliseconds(&format!("1 {period}")));
-        match (calls.trim().parse().map_err(|_| SHAPE)?, period_ms.map_err(|_| SHAPE)?) {
-            (0, _) => Err("`rate_limit` must allow at least one call; to stop all calls, pause the consumer"),
-            (calls, period_ms @ 1_000..=DAY_MS) => Ok(Self { calls, period_ms }),
-            _ => Err("the period of `rate_limit` must be between 1 second and 1 day"),
-        }
+        rate::parse(text).map(|(calls, period_ms)| Self { calls, period_ms })
     }
 }
 

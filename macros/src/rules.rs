@@ -9,6 +9,7 @@ use crate::format::Format;
 use crate::key::Key;
 use crate::keyword::Keyword::{self, Apply, Block, Off, Park, Partition, Stop};
 use crate::options::{EventTime, Mode, Options, ValueErrors};
+use crate::tenant;
 use crate::version::{NUMBERED, Version};
 
 /// Reports the invalid values and every rule that the options break.
@@ -33,6 +34,7 @@ pub fn check(options: &Options, invalid: ValueErrors, errors: &mut Errors) {
     check_external_call(options, errors);
     check_schedule(options, errors);
     check_on_dead(options, errors);
+    check_tenant(options, errors);
 }
 
 /// Returns the `on_failure` policy if it disables parking.
@@ -58,6 +60,7 @@ fn check_protobuf(options: &Options, errors: &mut Errors) {
         (&key.site, key.value.as_ref().is_some_and(Key::reads_json)),
         (&when.site, when.value.as_ref().is_some_and(Filter::reads_json)),
         (&event_time.site, event_time.value.as_ref().and_then(EventTime::field).is_some_and(Key::reads_json)),
+        (&options.tenant.site, matches!(options.tenant.value, Some(tenant::TenantSource::Json(_)))),
         (&newer.site, newer.value.as_ref().is_some_and(Version::reads_json)),
         (&sequence.site, sequence.value.as_ref().is_some_and(Version::reads_json)),
     ] {
@@ -177,6 +180,7 @@ fn check_request(options: &Options, errors: &mut Errors) {
         &options.newer.site,
         &options.sequence.site,
         &options.workers.site,
+        &options.per_tenant.site,
         &options.mode.site,
         &options.order.site,
         &options.attempts.site,
@@ -363,6 +367,36 @@ fn check_on_dead(options: &Options, errors: &mut Errors) {
     }
 }
 
+/// Checks that the tenant reaches the handler, keeps jobs apart, and can be limited.
+fn check_tenant(options: &Options, errors: &mut Errors) {
+    let Options { tenant, per_tenant, key, on_collision, forward, .. } = options;
+    if !tenant.is_present() {
+        return per_tenant.reject("`per_tenant` needs a tenant; add `tenant = header(\"tenant\")`", errors);
+    }
+    if !options.effect.is_present() && per_tenant.value.is_some_and(|limits| limits.rate_limit.is_some()) {
+        let message = "`rate_limit` applies only to external calls; add `effect = lease(\"60 seconds\")`, or use `running`";
+        per_tenant.reject(message, errors);
+    }
+    if forward.value.iter().flatten().any(|name| name.value() == tenant::HEADER) {
+        forward.reject("`tenant` already passes the header `tenant` on; remove it from `forward`", errors);
+    }
+    if options.schedule.is_present() {
+        let message = "the job of a `schedule` has no tenant; remove `tenant`, and set `Job::tenant` on the jobs that it submits";
+        tenant.reject(message, errors);
+    } else if key.value.as_ref().is_some_and(Key::is_job_id) {
+        if tenant.value.as_ref().is_some_and(|source| !source.is_job_header()) {
+            let message = "a job carries its tenant in a header; write `tenant = header(\"tenant\")`, and submit it with \
+                           `Job::tenant`";
+            tenant.reject(message, errors);
+        }
+        if on_collision.is(&Off) || on_collision.is(&Keyword::Skip) {
+            let message = "a job would be ignored if another tenant had used its id; remove `on_collision`, and list the \
+                           members that vary in `volatile`";
+            on_collision.reject(message, errors);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::check;
@@ -422,6 +456,34 @@ mod tests {
             (r#"schedule = cron("0 25 * * *", "UTC")"#, "is invalid"),
             #[cfg(feature = "cron")]
             (r#"schedule = cron("0 2 * * *", "Europe/Berln")"#, "unknown time zone"),
+        ] {
+            let errors = errors(attribute);
+            std::assert_matches!(&*errors, [only] if only.contains(error), "{attribute}: {errors:?}");
+        }
+    }
+
+    #[test]
+    fn a_tenant_option_without_an_effect_is_refused() {
+        let limited = r#"key = job_id, tenant = header("tenant"), effect = lease("1 min"), on_unknown = retry,
+                         per_tenant(running = 3, rate_limit = "5 per second",)"#;
+        assert_eq!(errors(limited), [""; 0]);
+        for (attribute, error) in [
+            ("per_tenant(running = 3)", "add `tenant ="),
+            (r#"tenant = header("t"), per_tenant(running = 0)"#, "positive integer"),
+            (r#"tenant = header("t"), per_tenant(workers = 3)"#, "takes `running` and `rate_limit`"),
+            (r#"tenant = header("t"), per_tenant(rate_limit = "5 per second")"#, "only to external calls"),
+            (
+                r#"tenant = header("t"), per_tenant(running = 3), key = idempotency_key"#,
+                "not apply to requests",
+            ),
+            (r#"tenant = http_header("X-Tenant")"#, "read it from the body"),
+            ("tenant = message_key", "one header or one JSON pointer"),
+            (r#"tenant = json("/t"), format = protobuf"#, "cannot read JSON"),
+            (r#"tenant = json("/t"), key = job_id"#, "`Job::tenant`"),
+            (r#"tenant = json("/t"), forward = ["tenant"]"#, "remove it from `forward`"),
+            (r#"tenant = header("tenant"), key = job_id, on_collision = skip"#, "another tenant"),
+            (r#"tenant = header("tenant"), schedule = every("1 h")"#, "has no tenant"),
+            (r#"rate_limit = "5 per second per key", effect = lease("1 min"), check = f"#, "`per_tenant("),
         ] {
             let errors = errors(attribute);
             std::assert_matches!(&*errors, [only] if only.contains(error), "{attribute}: {errors:?}");

@@ -10,6 +10,7 @@ use syn::{LitStr, Path};
 use crate::keyword::Keyword;
 use crate::rate_limit::RateLimit;
 use crate::schedule::Declared;
+use crate::tenant::{PerTenant, TenantSource};
 use crate::{duration, ignored};
 
 /// A validated option. Omitted options use the runtime's defaults.
@@ -48,6 +49,8 @@ pub enum Setting {
     OnDead(Path),
     /// The headers that follow-up work inherits.
     Forward(Vec<LitStr>),
+    Tenant(TenantSource),
+    PerTenant(PerTenant),
     /// The number of jobs to run concurrently.
     Workers(u16),
     Schedule(Declared),
@@ -88,6 +91,8 @@ impl Setting {
             Self::RateLimit(RateLimit { calls, period_ms }) => quote!(.rate_limit(#calls, #period_ms)),
             Self::Around(_) | Self::OnDead(_) => TokenStream::new(),
             Self::Forward(names) => quote!(.forward(&[#(#names),*])),
+            Self::Tenant(source) => source.expand(root),
+            Self::PerTenant(limits) => limits.expand(),
             Self::Workers(workers) => quote!(.job_workers(#workers)),
             Self::Schedule(Declared { encoded, .. }) => quote!(.schedule(#encoded)),
             Self::Request => quote!(.request()),
@@ -138,6 +143,8 @@ impl fmt::Display for Setting {
             }
             Self::RateLimit(limit) => write!(f, "rate_limit = {limit}"),
             Self::Forward(names) => write!(f, "forward = {}", ignored::list_to_source(names)),
+            Self::Tenant(source) => write!(f, "tenant = {source}"),
+            Self::PerTenant(limits) => limits.fmt(f),
             Self::Workers(workers) => write!(f, "workers = {workers}"),
             Self::Schedule(Declared { source, .. }) => write!(f, "schedule = {source}"),
             Self::Request => write!(f, "key = idempotency_key"),

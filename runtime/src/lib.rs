@@ -171,7 +171,7 @@ pub use handstamp_inbox::api::orm::SeaOrmConnection;
 #[doc(inline)]
 pub use handstamp_inbox::api::request::{Caller, PathParams, Reply, Request, RequestHandler, Scope};
 #[doc(inline)]
-pub use handstamp_inbox::api::{Access, Inbox, Store};
+pub use handstamp_inbox::api::{Access, Inbox, Limits, Store};
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, stored_result};
 #[doc(inline)]

@@ -4,6 +4,7 @@ pub use handstamp_core::filter::{Filter, FilterFunction, JsonScalar};
 pub use handstamp_core::format::Format;
 pub use handstamp_core::key::{KeyFunction, KeySource};
 pub use handstamp_core::message::{Argument, Arguments, Needs, Nothing, Provides, Span};
+pub use handstamp_core::tenant::TenantSource;
 pub use handstamp_core::version::VersionGuard;
 pub use handstamp_flow::{OnEqual, OnFailure, OnGap, OnUnknown, Order, Versions};
 pub use handstamp_inbox::api::follow_up::{FailureHandler, JobArgument};

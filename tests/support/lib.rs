@@ -40,7 +40,7 @@ pub use replay::{replay_all, request_replays};
 pub use services::{kafka_brokers, postgres_direct_url, postgres_url};
 pub use template::create_with_inbox;
 pub use topic::TestTopic;
-pub use waiting::{dispatcher, lease_next, passable};
+pub use waiting::{dispatcher, dispatcher_with, lease_next, passable};
 pub use worker::{Running, SESSION_TIMEOUT_MS};
 
 /// A name that no other test uses: for topics, groups, databases, consumers.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::Store;
 use handstamp_flow::queue::QueueConfig;
-use handstamp_flow::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseQuota};
+use handstamp_flow::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseQuota, TenantLimits};
 use handstamp_flow::{Millis, OnFailure, Order, RetryPolicy};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::waiting::WaitingRow;
@@ -14,6 +14,12 @@ use handstamp_inbox::waiting::transitions::FailedRow;
 /// Returns a dispatcher for tests that set each lease's quota themselves.
 #[must_use]
 pub fn dispatcher() -> Dispatcher {
+    dispatcher_with(None)
+}
+
+/// The same, for a handler with tenants or without.
+#[must_use]
+pub fn dispatcher_with(tenants: Option<TenantLimits>) -> Dispatcher {
     let config = QueueConfig {
         max_running: 1,
         batch_size: 1,
@@ -32,7 +38,7 @@ pub fn dispatcher() -> Dispatcher {
         seed: 0,
         unix_time: Millis(0),
     };
-    Dispatcher::new(config, DispatchOptions { poll: Millis(250), ..DispatchOptions::default() })
+    Dispatcher::new(config, DispatchOptions { poll: Millis(250), tenants, ..DispatchOptions::default() })
 }
 
 /// Leases a due retry, or else the oldest untried message.

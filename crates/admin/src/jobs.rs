@@ -56,6 +56,9 @@ pub(super) struct ListJobs {
     /// Only the jobs with this job key, as the list prints it
     #[arg(long)]
     key: Option<String>,
+    /// Only the jobs of this tenant
+    #[arg(long)]
+    tenant: Option<String>,
     #[command(flatten)]
     listing: output::Listing,
 }
@@ -65,7 +68,11 @@ impl database::Command for ListJobs {
         if let Some(consumer) = &self.consumer {
             consumers::get(pool, consumer).await?;
         }
-        let filter = JobFilter { consumer: self.consumer.as_deref(), key: self.key.as_deref() };
+        let filter = JobFilter {
+            consumer: self.consumer.as_deref(),
+            key: self.key.as_deref(),
+            tenant: self.tenant.as_deref(),
+        };
         let found = jobs::list(pool, filter, 0, self.listing.to_fetch()).await?;
         let states = LetterStates::load(pool, found.iter().map(|job| job.id).collect()).await?;
         let columns = ["row", "consumer", "job id", "key", "since", "attempts", "state", "last error"];
@@ -89,6 +96,7 @@ impl database::Command for ListJobs {
         let search = JobSearch {
             consumer: self.consumer.as_deref(),
             key: self.key.as_deref(),
+            tenant: self.tenant.as_deref(),
             id: None,
             rows_only: true,
         };
@@ -170,8 +178,11 @@ pub(super) struct CancelJobs {
     /// Select only its jobs with this job key, as `jobs list` prints it
     #[arg(long, requires = "consumer", conflicts_with = "ids")]
     key: Option<String>,
+    /// Select only its jobs of this tenant
+    #[arg(long, requires = "consumer", conflicts_with = "ids")]
+    tenant: Option<String>,
     /// Select only its job with the id that `submit` returned, even if that is delayed or postponed
-    #[arg(long = "id", requires = "consumer", conflicts_with_all = ["ids", "key"])]
+    #[arg(long = "id", requires = "consumer", conflicts_with_all = ["ids", "key", "tenant"])]
     job_id: Option<String>,
     /// Apply the change instead of previewing it
     #[arg(long)]
@@ -198,7 +209,8 @@ impl CancelJobs {
             return Ok(ids);
         };
         consumers::get(pool, consumer).await?;
-        let filter = JobFilter { consumer: Some(consumer), key: self.key.as_deref() };
+        let filter =
+            JobFilter { consumer: Some(consumer), key: self.key.as_deref(), tenant: self.tenant.as_deref() };
         let mut after = 0;
         loop {
             let page = jobs::list(pool, filter, after, PAGE_SIZE).await?;
@@ -311,6 +323,7 @@ fn document(job: &JobRow, states: &LetterStates) -> Value {
         "consumer": job.consumer,
         "key": job.message_key.as_deref().map(lossless),
         "key_name": job.message_key.as_deref().map(key_names::name),
+        "tenant": job.tenant.as_deref().map(key_names::name),
         "event_id": job.event_key.as_deref().map(event_key),
         "job_id": job.job_id(),
         "failure_job": job.failure_job,

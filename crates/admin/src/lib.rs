@@ -33,6 +33,7 @@ mod queues;
 mod relay;
 mod stats;
 mod status;
+mod tenants;
 mod timers;
 mod utc;
 mod window;
@@ -70,6 +71,7 @@ enum Command {
     Jobs(jobs::Jobs),
     #[command(subcommand)]
     Timers(timers::Timers),
+    Tenants(tenants::Tenants),
     Prune(prune::Prune),
     #[cfg(feature = "kafka")]
     Relay(relay::Relay),
@@ -100,6 +102,7 @@ impl Arguments {
             Command::Outbox(outbox) => outbox.run(database::required(database)?).await,
             Command::Jobs(jobs) => jobs.run(database::required(database)?).await,
             Command::Timers(timers) => timers.run(database::required(database)?).await,
+            Command::Tenants(tenants) => database::required(database)?.run(tenants).await,
             Command::Prune(prune) => database::required(database)?.run(prune).await,
             #[cfg(feature = "kafka")]
             Command::Relay(relay) => database::required(database)?.run(relay).await,

@@ -59,6 +59,9 @@ struct TimerSelection {
     /// Only its jobs with this job key, as `jobs list` or `timers show` prints it
     #[arg(long, requires = "consumer", conflicts_with = "topic")]
     key: Option<String>,
+    /// Only the jobs and events of this tenant
+    #[arg(long)]
+    tenant: Option<String>,
     /// Only events for this topic
     #[arg(long)]
     topic: Option<String>,
@@ -69,7 +72,7 @@ struct TimerSelection {
 
 impl TimerSelection {
     async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<TimerFilter, CliError> {
-        let Self { ids, name, consumer, key, topic, overdue } = self;
+        let Self { ids, name, consumer, key, tenant, topic, overdue } = self;
         if let Some(consumer) = &consumer {
             consumers::get(pool, consumer).await?;
         }
@@ -80,7 +83,7 @@ impl TimerSelection {
                 return Err(gone(id, ". You can also select by --name or --consumer"));
             }
         }
-        Ok(TimerFilter { ids, name, consumer, key, topic, overdue_only: overdue })
+        Ok(TimerFilter { ids, name, consumer, key, tenant, topic, overdue_only: overdue })
     }
 }
 
@@ -186,7 +189,7 @@ pub(super) async fn refusal<DB: Store>(
 /// This cannot be undone, and ends a repeating timer. The schedule in a running worker's attribute stays. A delayed job whose
 /// handler has `on_dead` gets its failure job. An unnamed one that is selected by ID stays as a cancelled job, with its contents.
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("timers").args(["ids", "name", "consumer", "topic", "overdue"]).required(true).multiple(true)))]
+#[command(group(ArgGroup::new("timers").args(["ids", "name", "consumer", "tenant", "topic", "overdue"]).required(true).multiple(true)))]
 pub(super) struct CancelTimers {
     #[command(flatten)]
     selection: TimerSelection,

@@ -23,6 +23,7 @@ pub mod round;
 pub mod sink;
 pub mod source;
 pub mod sync;
+pub mod tenant;
 #[cfg(feature = "otel")]
 pub mod trace;
 pub mod utc;

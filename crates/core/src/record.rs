@@ -5,6 +5,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::BoxError;
 use crate::message::{Headers, Message};
+use crate::tenant::TENANT;
 #[cfg(feature = "otel")]
 use crate::trace;
 
@@ -185,6 +186,13 @@ impl Record {
     pub fn header<M>(mut self, name: impl Into<String>, value: impl RecordBytes<M>) -> Self {
         self.headers.push((name.into(), value.into_record_bytes()));
         self
+    }
+
+    /// Sets its tenant, which is the header `tenant`. It replaces the tenant that it would inherit from a handler's message.
+    #[must_use]
+    pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
+        self.headers.retain(|(name, _)| name != TENANT);
+        self.header(TENANT, tenant.into())
     }
 
     /// Converts the record to an outbox event. Calls `id` if the record has no event id.

@@ -43,7 +43,7 @@ pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION,
 pub use self::handler::failure_policy::{FailurePolicy, OnFailure};
 pub use self::handler::ingest::IngestThrottle;
 pub use self::handler::isolation::IsolationBudget;
-pub use self::handler::rate_limit::{RateDecision, RateLimit};
+pub use self::handler::rate_limit::{RateDecision, RateLimit, TenantPermits};
 pub use self::handler::retry::{RetryPolicy, ends_attempts, outage_delay, serialization_delay};
 pub use self::handler::retry_schedule::RetrySchedule;
 pub use self::handler::shutdown::ShutdownPhase;

@@ -7,6 +7,7 @@ use crate::Signature;
 use crate::scheme::{SVIX_ID, Scheme, WEBHOOK_ID};
 use handstamp_core::key::{KeySource, without_copies};
 use handstamp_core::message::Message;
+use handstamp_core::tenant::TENANT;
 
 /// The headers that describe a body or a trace. A name that ends with `-` is a prefix.
 const ALWAYS_KEPT: [&str; 5] = ["content-type", "content-encoding", "ce-", "traceparent", "tracestate"];
@@ -21,10 +22,12 @@ pub(crate) struct HeaderPolicy {
     /// The names that the route adds.
     pub(crate) added: Vec<&'static str>,
     scheme: Option<Scheme>,
+    /// Whether the handler has `tenant`. A stored event with that header could be taken for a job of that tenant.
+    has_tenants: bool,
 }
 
 impl HeaderPolicy {
-    pub(crate) fn new(sources: &[KeySource], signature: &Signature) -> Self {
+    pub(crate) fn new(sources: &[KeySource], signature: &Signature, has_tenants: bool) -> Self {
         let (mut named, mut read) = (Vec::new(), Vec::new());
         for source in sources {
             if let KeySource::Header(name) | KeySource::HttpHeader(name) = *source {
@@ -32,10 +35,13 @@ impl HeaderPolicy {
                 read.push(name);
             }
         }
-        Self { named, read, added: Vec::new(), scheme: signature.scheme() }
+        Self { named, read, added: Vec::new(), scheme: signature.scheme(), has_tenants }
     }
 
     fn keeps(&self, name: &str) -> bool {
+        if self.has_tenants && name == TENANT {
+            return false;
+        }
         let mut known = ALWAYS_KEPT.iter().chain(self.scheme.map_or(&[][..], Scheme::event_headers));
         known.any(|known| name == *known || (known.ends_with('-') && name.starts_with(known)))
             || self.read.iter().chain(&self.added).any(|kept| kept.eq_ignore_ascii_case(name))

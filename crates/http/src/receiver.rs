@@ -49,7 +49,11 @@ impl WebhookReceiver {
         let consumer = target.spec().consumer;
         Self {
             consumer,
-            headers: HeaderPolicy::new(&target.named_headers(), &signature),
+            headers: HeaderPolicy::new(
+                &target.named_headers(),
+                &signature,
+                target.spec().options.tenant.is_some(),
+            ),
             target,
             body_limit: if signature.scheme() == Some(Scheme::GitHub) {
                 GITHUB_BODY_LIMIT

@@ -13,6 +13,7 @@ use crate::Signature;
 use crate::receiver::WebhookReceiver;
 use crate::target::{BoundTarget, HasArguments};
 use handstamp_core::message::{Arguments, Provides};
+use handstamp_core::tenant::TenantSource;
 use handstamp_inbox::api::handler::Handler;
 use handstamp_inbox::api::{DatabaseOf, NeedsOf};
 use handstamp_inbox::apply::Consumer;
@@ -70,6 +71,13 @@ pub fn webhook_with_state<H: Handler<Arguments: Arguments>>(
     state: &impl Provides<NeedsOf<H>>,
     signature: Signature,
 ) -> Webhook<H> {
+    const {
+        assert!(
+            !matches!(H::OPTIONS.tenant, Some(TenantSource::Header(_))),
+            "a webhook's signature does not cover its headers, so any sender could name any tenant; read it from the body, as in \
+             `tenant = json(\"/account\")`"
+        );
+    }
     let has_arguments: HasArguments = |message, key| H::Arguments::read(message, key).is_ok();
     let receiver =
         WebhookReceiver::new(BoundTarget::new(Consumer::of::<H>(state), pool, has_arguments), signature);

@@ -115,6 +115,8 @@ CREATE TABLE handstamp.consumers (
     has_call_prefix boolean NOT NULL DEFAULT true,
     -- The build whose workers have slowed it, until a success or `consumers resume`.
     slowed_build bigint,
+    -- Whether a new job's header `tenant` sets `dead_letters.tenant` and `dead_letters.turn`.
+    has_tenants boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
     UNIQUE (name)
 );
@@ -203,7 +205,7 @@ CREATE TABLE handstamp.dead_letters (
     gained_order_key boolean NOT NULL DEFAULT false,
     -- Until when the automatic retries of its ordering unit back off, even if they are due.
     unit_rests_until timestamptz,
-    -- The hash of a key that imposes no order. Each hash gets a round-robin share.
+    -- The hash of a key that imposes no order, or below -1, of its tenant. Each hash gets a round-robin share.
     turn integer,
     -- Whether it was a job or stored message before it was parked.
     was_stored boolean NOT NULL DEFAULT false,
@@ -213,6 +215,8 @@ CREATE TABLE handstamp.dead_letters (
     timer_name text,
     -- The build that could not read it, or that parked it as `crashed`, if another build is to try it.
     failed_build bigint,
+    -- Its tenant, if its handler has the option.
+    tenant bytea,
     PRIMARY KEY (id)
 );
 
@@ -310,7 +314,7 @@ CREATE INDEX dead_letters_timer ON handstamp.dead_letters
     WHERE timer_name IS NOT NULL AND closed_at IS NULL;
 
 -- `search::unordered` and `handstamp.poll` find due rows without an order key, by round-robin share. A retry without a
--- key hash uses its ordering unit's share.
+-- key hash uses its ordering unit's share. `dispatch::tenants` reads a tenant's rows, with or without an order key.
 CREATE INDEX dead_letters_turns ON handstamp.dead_letters
     (consumer, (attempts > 0 OR replays > 0),
      (CASE WHEN attempts > 0 OR replays > 0 THEN COALESCE(turn, partition, unit, '-1'::integer) ELSE COALESCE(turn, '-1'::integer) END), replay_at, id)
@@ -725,7 +729,7 @@ CREATE TABLE handstamp.timers (
     headers bytea NOT NULL,
     -- As `outbox.cluster`.
     cluster text,
-    -- A small hash of its key, or 0. Each hash gets a round-robin share.
+    -- A small hash of its tenant or its key, or 0. Each hash gets a round-robin share.
     turn integer NOT NULL DEFAULT 0,
     -- How it repeats, or null if it fires once. The remaining columns apply only to schedules.
     schedule text,
@@ -772,12 +776,13 @@ CREATE INDEX timers_turn ON handstamp.timers
     (consumer, destination, topic, turn, (due_ms + 0), id)
     WHERE turn >= 0;
 
--- The last applied version of each entity, for handlers with `newer` or `sequence`.
+-- The last applied version of each entity, for handlers with `newer` or `sequence`, and the permits of tenants.
 CREATE TABLE handstamp.versions (
     -- A number, or a time in Unix nanoseconds.
     version bigint,
     consumer smallint NOT NULL,
     -- The entity's key, after one byte for the kind of version: 0 for a number, 1 for a time.
+    -- After 2 or 3, a tenant's hash: `version` is then its last taken or reserved permit, in Unix microseconds.
     entity bytea NOT NULL,
     PRIMARY KEY (consumer, entity),
     FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)

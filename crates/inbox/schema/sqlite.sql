@@ -115,7 +115,9 @@ CREATE TABLE handstamp_consumers (
     -- Whether its next registration in a group may have another handler and another group.
     is_renamed INTEGER NOT NULL DEFAULT 0,
     -- The build whose workers have slowed it, until a success or `consumers resume`.
-    slowed_build INTEGER
+    slowed_build INTEGER,
+    -- Whether a new job's header `tenant` sets `dead_letters.tenant` and `dead_letters.turn`.
+    has_tenants INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 -- How often a queue's message crashed a worker. Kafka's counts are in `progress`.
@@ -201,7 +203,7 @@ CREATE TABLE handstamp_dead_letters (
     gained_order_key INTEGER NOT NULL DEFAULT 0,
     -- Until when the automatic retries of its ordering unit back off, even if they are due.
     unit_rests_until INTEGER,
-    -- The hash of a key that imposes no order. Each hash gets a round-robin share.
+    -- The hash of a key that imposes no order, or below -1, of its tenant. Each hash gets a round-robin share.
     turn INTEGER,
     -- Whether it was a job or stored message before it was parked.
     was_stored INTEGER NOT NULL DEFAULT 0,
@@ -210,7 +212,9 @@ CREATE TABLE handstamp_dead_letters (
     -- The name of the timer that submitted it.
     timer_name TEXT,
     -- The build that could not read it, or that parked it as `crashed`, if another build is to try it.
-    failed_build INTEGER
+    failed_build INTEGER,
+    -- Its tenant, if its handler has the option.
+    tenant BLOB
 ) STRICT;
 
 -- `search::scan` and `poll::run` find due retries.
@@ -656,7 +660,7 @@ CREATE TABLE handstamp_timers (
     headers BLOB NOT NULL,
     -- As `outbox.cluster`.
     cluster TEXT,
-    -- A small hash of its key, or 0. Each hash gets a round-robin share.
+    -- A small hash of its tenant or its key, or 0. Each hash gets a round-robin share.
     turn INTEGER NOT NULL DEFAULT 0,
     -- How it repeats, or null if it fires once. The remaining columns apply only to schedules.
     schedule TEXT,

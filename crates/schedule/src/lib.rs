@@ -4,6 +4,7 @@ mod calendar;
 #[cfg(feature = "cron")]
 mod cron;
 pub mod duration;
+pub mod rate;
 
 use std::fmt;
 use std::time::Duration;

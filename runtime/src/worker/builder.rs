@@ -18,7 +18,7 @@ use handstamp_core::message::{Arguments, Provides};
 use handstamp_core::sink::Sink;
 use handstamp_core::source::Source;
 use handstamp_inbox::api::handler::Handler;
-use handstamp_inbox::api::{DatabaseOf, NeedsOf, Store};
+use handstamp_inbox::api::{DatabaseOf, Limits, NeedsOf, Store};
 use handstamp_inbox::apply::Consumer;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
@@ -67,6 +67,8 @@ impl Worker {
                 elsewhere: Vec::new(),
                 sinks: Vec::new(),
                 enqueued: Vec::new(),
+                limits: Vec::new(),
+                refusal: None,
                 has_outbox: false,
                 writer: Arc::default(),
                 has_server: false,
@@ -128,6 +130,21 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         self
     }
 
+    /// Replaces `workers`, `rate_limit` or `per_tenant` in the attribute of `H`, so that they can change without a rebuild. Call it
+    /// before adding the handler.
+    ///
+    /// Give every process the same rates and the same `running`, because each enforces its own. The worker refuses to start
+    /// with a value that the attribute would refuse.
+    pub fn limits_for<H: Handler>(mut self, limits: Limits) -> Self {
+        if self.config.consumers.iter().any(|consumer| consumer.name() == H::CONSUMER) {
+            let text =
+                format!("`limits_for` follows consumer `{}`; call it before adding the handler", H::CONSUMER);
+            self.config.refusal.get_or_insert(text);
+        }
+        self.config.limits.push((H::CONSUMER, limits));
+        self
+    }
+
     pub(super) fn add<H>(&mut self) -> Arc<Consumer<DB>>
     where
         H: Handler<Arguments: Arguments>,
@@ -135,6 +152,13 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         S: Provides<NeedsOf<H>>,
     {
         let mut consumer = Consumer::of::<H>(&self.state);
+        for (name, limits) in self.config.limits.iter().filter(|(name, _)| *name == H::CONSUMER) {
+            if let Err(error) = consumer.set_limits(limits) {
+                self.config
+                    .refusal
+                    .get_or_insert(format!("the limits of consumer `{name}` are invalid: {error}"));
+            }
+        }
         if let Some(first) = self.config.consumers.iter().find(|other| other.name() == H::CONSUMER) {
             consumer.share_ingestion(first);
         }

@@ -11,7 +11,8 @@ use crate::error::WorkerError;
 use crate::notice::Observer;
 use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
-use handstamp_inbox::api::Store;
+use handstamp_flow::waiting::TenantLimits;
+use handstamp_inbox::api::{Limits, Store};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::outbox::EventWriter;
 use handstamp_ops::Intervals;
@@ -34,6 +35,10 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) sinks: Vec<(String, AnySink)>,
     /// The consumers added with `consume_enqueued`.
     pub(super) enqueued: Vec<&'static str>,
+    /// The limits that `limits_for` set, each with its consumer.
+    pub(super) limits: Vec<(&'static str, Limits)>,
+    /// The first mistake that a method of the builder found.
+    pub(super) refusal: Option<String>,
     /// Whether application code publishes through this worker.
     pub(super) has_outbox: bool,
     pub(super) writer: Arc<EventWriter>,
@@ -92,6 +97,7 @@ impl<DB: Store> WorkerConfig<DB> {
                 "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
             );
         }
+        self.check_limits().map_err(WorkerError::Configuration)?;
         let mut destinations = BTreeSet::from([KAFKA]);
         for (name, _) in &self.sinks {
             check_destination(name).map_err(WorkerError::Configuration)?;
@@ -123,17 +129,6 @@ impl<DB: Store> WorkerConfig<DB> {
                     "consumer `{name}` runs in this worker, so remove it from `deployed_elsewhere`, where it would hide a rename"
                 ));
             }
-            if options.job_workers.is_some() && !self.enqueued.contains(&name) {
-                return refuse(format!(
-                    "consumer `{name}` reads a broker, where `workers` needs `mode = stored`; add that or remove `workers`"
-                ));
-            }
-            if options.rate_limit.is_some() && options.workers.is_none() && !self.enqueued.contains(&name) {
-                return refuse(format!(
-                    "consumer `{name}` reads a broker, where `rate_limit` needs `mode = stored`, so that messages wait in \
-                     the database; add that"
-                ));
-            }
             if options.is_request {
                 return refuse(format!(
                     "consumer `{name}` answers requests: pass it to `endpoint`, and not to the worker"
@@ -160,6 +155,37 @@ impl<DB: Store> WorkerConfig<DB> {
             }
         }
         self.concurrency(sources)
+    }
+
+    /// Refuses the limits that would have no effect.
+    fn check_limits(&self) -> Result<(), String> {
+        self.refusal.clone().map_or(Ok(()), Err)?;
+        if let Some((name, _)) =
+            self.limits.iter().find(|(name, _)| self.consumers.iter().all(|it| it.name() != *name))
+        {
+            return Err(format!(
+                "`limits_for` names consumer `{name}`, which this worker does not run; add it, or remove the call"
+            ));
+        }
+        for consumer in self.consumers.iter().filter(|consumer| !self.enqueued.contains(&consumer.name())) {
+            let (name, options) = (consumer.name(), consumer.options());
+            if options.job_workers.is_some() {
+                return Err(format!(
+                    "consumer `{name}` reads a broker, where `workers` needs `mode = stored`; add that or remove `workers`"
+                ));
+            }
+            let limit = options
+                .rate_limit
+                .map(|_| "rate_limit")
+                .or((options.per_tenant != TenantLimits::NONE).then_some("per_tenant"));
+            if let Some(limit) = limit.filter(|_| options.workers.is_none()) {
+                return Err(format!(
+                    "consumer `{name}` reads a broker, where `{limit}` needs `mode = stored`, so that messages wait in \
+                     the database; add that"
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn concurrency(&self, sources: usize) -> Result<(usize, BatchResources<DB>), WorkerError> {

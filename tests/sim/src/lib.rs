@@ -66,6 +66,9 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
             checked("incident: ", || RecoveryWorld::incident(seed, trace).map_or(Ok(()), |mut it| it.run()))
         })
         .and_then(|()| checked("jobs: ", || jobs.run()))
+        .and_then(|()| {
+            checked("tenants: ", || JobWorld::with_tenants(seed, trace).map_or(Ok(()), |mut it| it.run()))
+        })
         .and_then(|()| checked("relay: ", || RelayWorld::new(seed, trace).run()))
         .and_then(|()| checked("switch: ", || SwitchWorld::new(seed, trace).run()));
     let mut report = world.report;

@@ -134,6 +134,8 @@ pub struct Violation {
 #[serde(rename_all = "snake_case")]
 pub enum Invariant {
     NoneLost,
+    /// A tenant stays within its limits, and reaches them.
+    WithinLimits,
     NoneTwice,
     /// Neither Kafka's offset nor the progress row ever passes an unprocessed record.
     OffsetsBehind,

@@ -49,5 +49,6 @@ mod sinks;
 mod stats;
 mod support;
 mod switching;
+mod tenants;
 mod truncation;
 mod window;

@@ -15,6 +15,7 @@ pub(super) struct JobQuery {
     pub(super) consumer: String,
     pub(super) id: String,
     pub(super) key: String,
+    pub(super) tenant: String,
     pub(super) state: String,
     /// The previous page's last job. With an offset, each job that finishes would make the next page skip another.
     after_row: i64,
@@ -26,6 +27,7 @@ impl JobQuery {
         JobSearch {
             consumer: given(&self.consumer),
             key: given(&self.key),
+            tenant: given(&self.tenant),
             id: given(&self.id),
             rows_only: false,
         }
@@ -58,8 +60,13 @@ impl JobQuery {
 
     /// Returns the filled fields, without the page.
     pub(super) fn fields(&self) -> Vec<(&str, &str)> {
-        let fields =
-            [("consumer", &self.consumer), ("id", &self.id), ("key", &self.key), ("state", &self.state)];
+        let fields = [
+            ("consumer", &self.consumer),
+            ("id", &self.id),
+            ("key", &self.key),
+            ("tenant", &self.tenant),
+            ("state", &self.state),
+        ];
         fields.into_iter().filter_map(|(name, value)| Some((name, given(value)?))).collect()
     }
 

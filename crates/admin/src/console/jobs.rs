@@ -42,6 +42,7 @@ pub(super) async fn list<DB: Store>(
             (consumer_select(&consumers, &query.consumer))
             label { "Job id " input name="id" type="search" value=(query.id) placeholder="exact id"; }
             label { "Key " input name="key" type="search" value=(query.key) placeholder="exact job key"; }
+            label { "Tenant " input name="tenant" type="search" value=(query.tenant) placeholder="exact tenant"; }
             button { "Search" }
         }
         @if rows_only {

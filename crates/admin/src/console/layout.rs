@@ -9,12 +9,13 @@ use super::format::prose;
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::failure::{Failure, FailureKind};
 
-const NAVIGATION: [(&str, &str); 7] = [
+const NAVIGATION: [(&str, &str); 8] = [
     ("/", "Overview"),
     ("/letters", "Dead letters"),
     ("/held", "Held keys"),
     ("/jobs", "Jobs"),
     ("/timers", "Timers"),
+    ("/tenants", "Tenants"),
     ("/outbox", "Outbox"),
     ("/keys", "Key lookup"),
 ];

@@ -33,6 +33,7 @@ const PREVIEW_ROWS: usize = 5;
 pub(super) struct LetterQuery {
     consumer: String,
     reason: String,
+    tenant: String,
     /// Text in the error, the keys, the headers or the payload.
     text: String,
     /// Includes closed dead letters if it is not empty.
@@ -45,6 +46,7 @@ impl LetterQuery {
         Selection {
             consumer: given(&self.consumer),
             reason: given(&self.reason.to_lowercase()),
+            tenant: given(&self.tenant),
             closed: !self.all.is_empty(),
             ..Selection::default()
         }
@@ -100,6 +102,7 @@ pub(super) async fn show<DB: Store>(
         form.card {
             (consumer_select(&consumers, &query.consumer))
             label { "Reason " input name="reason" value=(query.reason) size="10"; }
+            label { "Tenant " input name="tenant" value=(query.tenant) size="10"; }
             label { "Text " input name="text" type="search" value=(query.text) placeholder="error, key or payload"; }
             label { input type="checkbox" name="all" value="1" checked[!query.all.is_empty()]; " Include closed" }
             button { "Search" }

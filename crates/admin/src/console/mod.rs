@@ -29,6 +29,7 @@ mod outbox;
 mod overview;
 mod snapshot;
 mod submission;
+mod tenants;
 mod timers;
 
 use std::net::SocketAddr;
@@ -119,6 +120,7 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/timers/{id}/run", get(timers::preview_run::<DB>))
         .route("/timers/run", post(actions::run_timer::<DB>))
         .route("/timers/cancel", post(actions::cancel_timer::<DB>))
+        .route("/tenants", get(tenants::show::<DB>))
         .route("/outbox", get(outbox::show::<DB>))
         .route("/keys", get(keys::show::<DB>))
         .route("/find", get(find::show::<DB>))

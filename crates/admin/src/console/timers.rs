@@ -44,6 +44,7 @@ impl TimerQuery {
             name: given(&self.name),
             consumer: given(&self.consumer),
             key: None,
+            tenant: None,
             topic: given(&self.topic),
             overdue_only: !self.overdue.is_empty(),
         }

@@ -23,6 +23,9 @@ pub(crate) struct List {
     /// Only this topic or queue
     #[arg(long)]
     topic: Option<String>,
+    /// Only this tenant
+    #[arg(long)]
+    tenant: Option<String>,
     /// Include closed dead letters
     #[arg(long)]
     all: bool,
@@ -40,6 +43,7 @@ impl database::Command for List {
             consumer: self.consumer,
             reason: self.reason,
             topic: self.topic,
+            tenant: self.tenant,
             closed: self.all,
         };
         let letters = dead_letters::summaries(pool, &selection, self.listing.to_fetch()).await?;

@@ -21,6 +21,9 @@ pub(super) struct SelectionArgs {
     /// Only this topic or queue
     #[arg(long)]
     topic: Option<String>,
+    /// Only this tenant
+    #[arg(long)]
+    tenant: Option<String>,
 }
 
 impl SelectionArgs {
@@ -36,7 +39,7 @@ impl SelectionArgs {
 
     /// Like [`Self::resolve`], but selects all consumers if the arguments name neither one nor any ID.
     pub(super) async fn resolve_or_all<DB: Store>(self, pool: &Pool<DB>) -> Result<Selection, CliError> {
-        let Self { targets, mut consumer, reason, topic } = self;
+        let Self { targets, mut consumer, reason, topic, tenant } = self;
         let mut letters = Vec::new();
         for target in targets {
             match (target.parse(), &consumer) {
@@ -55,6 +58,6 @@ impl SelectionArgs {
         for id in &letters {
             dead_letters::show(pool, *id).await?;
         }
-        Ok(Selection { letters, consumer, reason, topic, closed: false })
+        Ok(Selection { letters, consumer, reason, topic, tenant, closed: false })
     }
 }

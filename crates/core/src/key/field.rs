@@ -15,7 +15,7 @@ pub(crate) enum Field<'a> {
 }
 
 impl Field<'_> {
-    pub(super) fn read(self, message: &Message) -> Result<Key, KeyError> {
+    pub(crate) fn read(self, message: &Message) -> Result<Key, KeyError> {
         match self {
             Self::Header(name) => header::read(name, message),
             Self::HttpHeader(name) => header::read_in_any_case(name, message),

@@ -8,7 +8,7 @@ use crate::{Millis, OrderKey};
 pub(crate) const OPEN_AT: usize = 5;
 const MAX_SCORE: usize = 2 * OPEN_AT;
 /// A failure after this long without one starts from a score of zero.
-const QUIET: Millis = Millis(300_000);
+pub(crate) const QUIET: Millis = Millis(300_000);
 const FIRST_PROBE_DELAY: Millis = Millis(100);
 const MAX_PROBE_DELAY: Millis = Millis(5_000);
 /// How long an open breaker holds every message before it lets one be parked. Doubles each time.
@@ -145,6 +145,11 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
         // A key whose point is taken back may earn it again.
         self.failed_keys.truncate(self.score);
         self.score < OPEN_AT && self.open.take().is_some()
+    }
+
+    /// Forgets the failures so far, so that the next success closes it.
+    pub(crate) fn clear_score(&mut self) {
+        self.score = 0;
     }
 
     /// Records that messages wait in the database: deferred, or blocked behind a dead letter with their key.

@@ -232,6 +232,11 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         self.slowdown_news.take()
     }
 
+    /// Records that a tenant's message was applied. The tenants that failed before it are slowed on their own.
+    pub(crate) fn tenant_succeeded(&mut self) {
+        self.breaker.clear_score();
+    }
+
     pub(crate) fn set_slowed(&mut self, is_slowed: bool) {
         self.slowdown.set(is_slowed);
     }

@@ -68,6 +68,45 @@ impl RateLimit {
     }
 }
 
+/// A tenant's permits. A lease reserves one for each row, so that no row is leased only to wait. The call still takes its own.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TenantPermits {
+    /// The last permit that a call took.
+    pub taken: i64,
+    /// The last that a lease reserved.
+    pub reserved: i64,
+    /// The database's time.
+    pub now: i64,
+}
+
+impl TenantPermits {
+    /// How long a leased row may expect to wait for its call's permit.
+    const MAX_WAIT_MICROS: i64 = 500_000;
+
+    /// Is a hundredth longer than that of the calls, so that those catch up after a delay.
+    fn gap(limit: RateLimit) -> i64 {
+        (limit.gap_micros() + limit.gap_micros() / 100).cast_signed()
+    }
+
+    fn next(self, limit: RateLimit) -> i64 {
+        let after_call = self.taken + limit.gap_micros().cast_signed() - Self::MAX_WAIT_MICROS;
+        (self.reserved + Self::gap(limit)).max(after_call).max(self.now - limit.slack_micros().cast_signed())
+    }
+
+    pub(crate) fn available(self, limit: RateLimit) -> usize {
+        usize::try_from((self.now - self.next(limit)).div_euclid(Self::gap(limit)) + 1).unwrap_or(0)
+    }
+
+    pub(crate) fn reserve(self, limit: RateLimit, permits: usize) -> Self {
+        (0..permits).fold(self, |before, _| Self { reserved: before.next(limit), ..before })
+    }
+
+    /// Returns the time until the next can be reserved.
+    pub(crate) fn wait(self, limit: RateLimit) -> Millis {
+        Millis(u64::try_from(self.next(limit) - self.now).unwrap_or(0).div_ceil(1_000))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -96,6 +135,24 @@ mod tests {
             for window in starts.windows(calls as usize + 1) {
                 prop_assert!(window[calls as usize] - window[0] >= 1_025_000);
             }
+        }
+    }
+
+    #[test]
+    fn each_reserved_permit_is_granted_at_once() {
+        for calls in [1, 5, 200, 5_000] {
+            let limit = RateLimit { calls, period: Millis(1_000) };
+            let (mut permits, mut granted) = (TenantPermits { now: 1 << 50, ..TenantPermits::default() }, 0);
+            while permits.now < (1 << 50) + 10_000_000 {
+                let available = permits.available(limit);
+                permits = permits.reserve(limit, available);
+                for _ in 0..available {
+                    permits.taken = limit.admit(permits.taken, permits.now).permit.unwrap();
+                    granted += 1;
+                }
+                permits.now += permits.wait(limit).0.cast_signed() * 1_000;
+            }
+            assert!((9 * calls..=10 * calls).contains(&granted), "{granted} at {calls} a second");
         }
     }
 

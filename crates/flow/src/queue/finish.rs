@@ -42,7 +42,7 @@ impl QueueScheduler {
         }
         let first = batch.tickets[0];
         let messages = batch.tickets.len().saturating_sub(report.postponed);
-        let (mut retry, Arrival { unit, group, is_replay, is_failing, .. }) =
+        let (mut retry, Arrival { unit, group, is_replay, is_failing, has_tenant, .. }) =
             self.backlog.entries.get(&first).map_or_default(|entry| (entry.retry, entry.arrival));
         let keys =
             batch.tickets[..messages].iter().map(|ticket| self.backlog.entries.get(ticket)?.arrival.key);
@@ -75,6 +75,9 @@ impl QueueScheduler {
             key,
             blocks_others,
         };
+        if has_tenant && outcome == Outcome::Done && report.applied > 0 {
+            self.policy.tenant_succeeded();
+        }
         let was_open = self.policy.is_circuit_open();
         let verdict =
             self.policy.finished(self.now, self.config.failure_options(is_replay), finished, &mut retry);

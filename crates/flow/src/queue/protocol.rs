@@ -91,6 +91,8 @@ pub struct Arrival {
     pub group: Option<OrderKey>,
     /// The messages with one key count as one towards the circuit breaker and the park limit.
     pub key: Option<OrderKey>,
+    /// Whether that key is its tenant.
+    pub has_tenant: bool,
     /// Whether the source leased it as a retry.
     pub was_tried: bool,
     /// Whether it was parked before. It then gets one attempt, which the circuit breaker ignores.

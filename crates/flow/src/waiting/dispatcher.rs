@@ -1,12 +1,16 @@
 //! Decides when a worker leases waiting messages and how many, from what became of the earlier ones.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use super::deferred::DeferredRetries;
 use super::limits::LeaseLimits;
 use super::permits::PermitRotation;
 use super::search::{Arrivals, WaitingEvent, WaitingSearch};
-use super::{LeaseQuota, LeaseTransaction, LeasedRow, ShareKey};
+use super::tenants::{TenantEvent, Tenants};
+use super::{LeaseQuota, LeaseTransaction, LeasedRow, ShareKey, Tenant, TenantLimits};
+use crate::handler::circuit::OPEN_AT;
 use crate::queue::{Arrival, QueueConfig};
-use crate::{BatchReport, Millis, OnFailure, Order, Outcome};
+use crate::{BatchReport, Millis, OnFailure, Order, OrderKey, Outcome};
 
 /// The most messages leased in one statement. The statements around it then cost little beside it.
 const MAX_LEASED: usize = 256;
@@ -28,6 +32,8 @@ pub struct DispatchOptions {
     pub is_external: bool,
     pub has_rate_limit: bool,
     pub has_sequence: bool,
+    /// `None` unless the handler has `tenant`.
+    pub tenants: Option<TenantLimits>,
 }
 
 /// When to begin the next lease.
@@ -69,7 +75,8 @@ pub enum ParkCause {
 /// 3. [`Self::begin`] sets the [`LeaseQuota`]. Untried messages get the room, and retries what `RetryLimit` allows besides.
 ///    Under a rate limit, the two alternate. In an outage, both are leased one at a time, at growing gaps.
 /// 4. The store executes each [`LeaseStep`](super::LeaseStep). Scans add the keys of due rows to the round-robin. The first
-///    keys each get a share of the quota, and then go last. The store leases those rows, and reads their successors.
+///    keys each get a share of the quota, and then go last. A tenant counts as one key, and gets no more than its
+///    limits allow. The store leases those rows, and reads their successors.
 /// 5. The scheduler starts each message when a slot is free, or gives it back after a second. Untried messages and retries
 ///    then line up for the next slots. Failing retries get half the slots. An external call also needs its permit, and does
 ///    not start after the stop signal.
@@ -86,6 +93,8 @@ pub struct Dispatcher {
     permits: PermitRotation,
     deferred: DeferredRetries,
     request: Request,
+    /// The first tenants that have failed since the last success.
+    failed_tenants: Vec<Tenant>,
 }
 
 /// The scheduler's latest request for messages.
@@ -111,10 +120,13 @@ impl Dispatcher {
         if options.is_external {
             config.prefetch = Millis(0);
         }
+        let mut search = WaitingSearch::new(options.poll);
+        search.tenants = Tenants::new(options.tenants, config.max_running);
         Self {
             config,
             options,
-            search: WaitingSearch::new(options.poll),
+            search,
+            failed_tenants: Vec::new(),
             events: Vec::new(),
             limits: LeaseLimits::new(config.max_running, config.max_messages),
             permits: PermitRotation::default(),
@@ -213,10 +225,13 @@ impl Dispatcher {
         }
     }
 
-    /// Describes a leased message to the scheduler. The driver adds its size and what orders it.
+    /// Describes a leased message to the scheduler. The driver adds its size, what orders it, and its key unless it has a tenant.
     #[must_use]
     pub fn arrival(&self, row: LeasedRow<'_>) -> Arrival {
+        let tenant = self.options.tenants.and(row.tenant);
         Arrival {
+            key: tenant.map(|name| OrderKey(BuildHasherDefault::<DefaultHasher>::new().hash_one(name))),
+            has_tenant: tenant.is_some(),
             was_tried: row.was_tried,
             is_replay: row.was_parked,
             is_failing: row.was_parked && self.are_retries_failing(),
@@ -235,6 +250,35 @@ impl Dispatcher {
         self.limits.released(is_retry);
     }
 
+    /// Counts a message towards its tenant, until [`Self::tenant_released`].
+    pub fn tenant_acquired(&mut self, row: LeasedRow<'_>) {
+        self.tell_tenant(row, TenantEvent::Acquired);
+    }
+
+    pub fn tenant_released(&mut self, row: LeasedRow<'_>) {
+        self.tell_tenant(row, TenantEvent::Released);
+    }
+
+    fn tenant_of(&self, row: LeasedRow<'_>) -> Option<Tenant> {
+        self.options.tenants.and(row.tenant).map(Tenant::new)
+    }
+
+    /// Returns whether the row has a tenant.
+    fn tell_tenant(&mut self, row: LeasedRow<'_>, event: TenantEvent) -> bool {
+        let Some(tenant) = self.tenant_of(row) else { return false };
+        self.events.push(WaitingEvent::OfTenant(tenant, event));
+        true
+    }
+
+    /// Records a row's failure, and returns whether it counts for the whole consumer. A tenant's does once five have failed.
+    fn spreads(&mut self, row: LeasedRow<'_>) -> bool {
+        let Some(tenant) = self.tenant_of(row) else { return true };
+        if self.failed_tenants.len() < OPEN_AT && !self.failed_tenants.contains(&tenant) {
+            self.failed_tenants.push(tenant);
+        }
+        self.failed_tenants.len() >= OPEN_AT
+    }
+
     /// Returns whether the last retry failed.
     #[must_use]
     pub fn are_retries_failing(&self) -> bool {
@@ -250,10 +294,12 @@ impl Dispatcher {
         self.limits.succeeded(messages, retries, took);
     }
 
-    /// Reports that the handler applied one of them, which has this [key hash](LeasedRow::key_hash).
-    pub fn applied(&mut self, now: Millis, key_hash: Option<i32>) {
+    /// Reports that the handler applied one of them.
+    pub fn applied(&mut self, now: Millis, row: LeasedRow<'_>, took: Millis) {
         self.limits.retries.applied(now);
-        self.events.push(WaitingEvent::Applied(key_hash));
+        self.failed_tenants.clear();
+        self.events.push(WaitingEvent::Applied(row.key_hash));
+        self.tell_tenant(row, TenantEvent::Applied { took });
     }
 
     /// Reports that the handler applied a message from a broker, so its dependencies work.
@@ -273,14 +319,17 @@ impl Dispatcher {
             self.limits.retries.failed();
         }
         let is_covered = self.config.circuit_breaker && outcome == Outcome::Failed;
-        if row.was_parked && is_covered && !report.is_data_error {
+        if is_covered && !report.is_data_error && self.spreads(row) && row.was_parked {
             self.limits.retries.dead_letter_failed(now);
         }
         // A message that was parked before says nothing about an outage.
         report.is_data_error |= self.options.workers == 0 && !row.is_stored;
         let may_be_outage = report.needs_breaker || (is_covered && !report.is_data_error);
         if may_be_outage {
-            self.events.push(WaitingEvent::Failed { key: row.key_hash, was_retry: row.was_tried });
+            let has_tenant =
+                self.tell_tenant(row, TenantEvent::Failed { id: row.id, was_retry: row.was_tried });
+            let key = row.key_hash.filter(|_| !has_tenant);
+            self.events.push(WaitingEvent::Failed { key, was_retry: row.was_tried });
         }
         may_be_outage
     }
@@ -295,28 +344,43 @@ impl Dispatcher {
         if row.was_tried {
             self.limits.retries.returned(now);
         }
-        let key = row
-            .order_key
-            .map(|key| ShareKey::Ordered(key.to_vec()))
-            .or(row.key_hash.map(ShareKey::Unordered))
-            .unwrap_or(ShareKey::NONE);
+        self.assigned(row);
+        let key = self
+            .tenant_of(row)
+            .map(ShareKey::Tenant)
+            .or(row.order_key.map(|key| ShareKey::Ordered(key.to_vec())));
+        let key = key.or(row.key_hash.map(ShareKey::Unordered)).unwrap_or(ShareKey::NONE);
         self.events.push(WaitingEvent::Returned { key, was_retry: row.was_tried });
+    }
+
+    /// Reports that a row is due in the table, where it waits for its tenant's turn.
+    pub fn assigned(&mut self, row: LeasedRow<'_>) {
+        let key = row.order_key.map_or(ShareKey::NONE, |key| ShareKey::Ordered(key.to_vec()));
+        self.tell_tenant(row, TenantEvent::Due { key, is_retry: row.was_tried });
     }
 
     /// Reports that the scheduler has acknowledged a message whose lease was still valid.
     pub fn settled(&mut self, row: LeasedRow<'_>) {
-        self.events.extend((!row.was_tried).then_some(WaitingEvent::Settled(row.key_hash)));
+        if !row.was_tried {
+            self.events.push(WaitingEvent::Settled(row.key_hash));
+            self.tell_tenant(row, TenantEvent::Settled);
+        }
     }
 
     /// Reports that it has acknowledged the last to run of a row and its successors, so the key's next row may be leased.
     pub fn finished(&mut self, row: LeasedRow<'_>) {
         let order_key = row.order_key.map(<[u8]>::to_vec);
-        self.events.push(WaitingEvent::Finished { order_key, was_retry: row.was_tried });
+        let (Some(key), Some(_)) = (&order_key, self.tenant_of(row)) else {
+            return self.events.push(WaitingEvent::Finished { order_key, was_retry: row.was_tried });
+        };
+        for is_retry in row.was_tried.then_some(true).into_iter().chain([false]) {
+            self.tell_tenant(row, TenantEvent::Due { key: ShareKey::Ordered(key.clone()), is_retry });
+        }
     }
 
     /// Returns the scheduler's report of a parked message, in which only those count that count towards the park limit.
     #[must_use]
-    pub fn park_report(&self, row: LeasedRow<'_>, cause: ParkCause, will_retry: bool) -> BatchReport {
+    pub fn park_report(&mut self, row: LeasedRow<'_>, cause: ParkCause, will_retry: bool) -> BatchReport {
         let counts = match cause {
             // `Filter` only means that `when` has changed. The call of an `Unknown` has been counted.
             ParkCause::Filter | ParkCause::Unknown => false,
@@ -324,6 +388,10 @@ impl Dispatcher {
         };
         // A failed replay says nothing about new messages.
         let counts = counts && !row.was_parked;
+        if let Some(limit) = self.config.park_limit.filter(|_| counts && !will_retry) {
+            self.tell_tenant(row, TenantEvent::Parked { limit });
+        }
+        let counts = counts && (will_retry || self.spreads(row));
         BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() }
     }
 }

@@ -10,8 +10,9 @@
 //! 2. **Every due row is found.** Scans continue from a cursor, and a row can commit behind it, so some scans start from
 //!    the first row. A key that another worker has leased is tried again, because that worker may stop. Checked by
 //!    `a_row_that_commits_late_is_found` and `a_key_that_another_worker_has_is_tried_again`.
-//! 3. **No key waits for another key's backlog.** One tenant's 50,000 jobs must not delay another's only job, so a worker
-//!    queues keys instead of messages, and serves them round-robin. Checked by `a_key_does_not_wait_for_anothers_backlog`.
+//! 3. **No key or tenant waits for another's backlog.** One tenant's 50,000 jobs must not delay another's only job, so a worker
+//!    queues keys and tenants instead of messages, and serves them round-robin. Checked by
+//!    `a_key_does_not_wait_for_anothers_backlog` and the simulation's `BoundedWait`.
 //! 4. **Rows that cannot run have a bounded cost.** An outage can leave millions. Rows that are not due are never read, and
 //!    scans pause in proportion to the rows that they read. Checked by `idle_workers_read_no_postponed_messages` and
 //!    `an_idle_search_reads_no_more_beside_ten_times_the_blocked_rows`.
@@ -22,6 +23,8 @@
 //!    would otherwise lose an update. [`UnitLocks`] chooses the locks. Checked by the simulation's `NoneOverlapped`.
 //! 7. **No message passes a dead letter that holds its key.** A retry would otherwise overwrite a newer event.
 //!    [`HoldRule`](crate::HoldRule) says which do. Checked by the simulation's `NoneStale`.
+//! 8. **A tenant's row is leased only in that tenant's turn.** The store counts the tenant's leases and adds to them under one
+//!    lock, so its limits hold across processes. Checked by the simulation's `WithinLimits`.
 //!
 //! The tests are in this crate and in `tests/suites/transaction/both/dispatch`. The simulation is `tests/sim/src/recovery`.
 
@@ -37,7 +40,10 @@ mod retry_limit;
 mod round_robin;
 mod search;
 mod state;
+mod tenant_failures;
+mod tenants;
 mod trials;
+mod turns;
 mod unit;
 
 pub(crate) use backoff::local_backoff;
@@ -47,4 +53,6 @@ pub use lease::{Candidate, LeaseQuota, LeaseStep, LeaseTransaction, LeasedRow, M
 pub use round_robin::{DuePosition, KeyShare, ShareKey};
 pub use search::{Page, Scan};
 pub use state::{WaitingColumns, WaitingState};
+pub use tenants::{Tenant, TenantLimits};
+pub use turns::TenantLoad;
 pub use unit::{Route, UnitAccess, UnitLocks};

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use super::Tenant;
 use crate::Millis;
 
 /// How long a key that is leased or backing off stays out of the queue. This process takes over if the lease's holder
@@ -15,6 +16,8 @@ pub enum ShareKey {
     Ordered(Vec<u8>),
     /// The hash of a key that orders nothing, or the ordering unit of a retry. A share takes those that are due longest.
     Unordered(i32),
+    /// All messages of a tenant. The store gets the shares of the tenant's own keys instead.
+    Tenant(Tenant),
 }
 
 impl ShareKey {
@@ -33,6 +36,8 @@ pub struct DuePosition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyShare {
     pub key: ShareKey,
+    /// Set in a tenant's turn. [`ShareKey::NONE`] then asks for any of its rows that are first of their order keys.
+    pub tenant: Option<Tenant>,
     pub is_retry: bool,
     /// Only later rows are wanted. An open snapshot keeps the earlier ones in the index.
     pub after: DuePosition,
@@ -106,6 +111,7 @@ impl KeyQueue {
             after: self.positions.remove(&key).unwrap_or_default(),
             limit: if matches!(key, ShareKey::Ordered(_)) { 1 } else { limit },
             key,
+            tenant: None,
             is_retry,
             is_reversed: false,
         };
@@ -116,6 +122,7 @@ impl KeyQueue {
     pub(super) fn peek(&self, keys: usize, is_retry: bool) -> impl Iterator<Item = KeyShare> {
         let share = move |key: &ShareKey| KeyShare {
             key: key.clone(),
+            tenant: None,
             is_retry,
             after: self.positions[key],
             limit: 1,
@@ -125,8 +132,9 @@ impl KeyQueue {
     }
 
     pub(super) fn remove(&mut self, key: &ShareKey) {
-        self.positions.remove(key);
-        self.queue.iter().position(|other| other == key).and_then(|index| self.queue.remove(index));
+        if self.positions.remove(key).is_some() {
+            self.queue.iter().position(|other| other == key).and_then(|index| self.queue.remove(index));
+        }
     }
 
     pub(super) fn ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
@@ -141,6 +149,16 @@ impl KeyQueue {
 
     pub(super) fn len(&self) -> usize {
         self.queue.len()
+    }
+
+    /// Returns where a queued key continues.
+    pub(super) fn position(&self, key: &ShareKey) -> Option<DuePosition> {
+        self.positions.get(key).copied()
+    }
+
+    /// Returns when it next has a key to take.
+    pub(super) fn ready_at(&self) -> Option<Millis> {
+        if self.queue.is_empty() { self.busy.values().map(|(at, _)| *at).min() } else { Some(Millis(0)) }
     }
 
     pub(super) fn has_busy(&self) -> bool {

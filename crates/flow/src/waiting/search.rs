@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use super::failing_keys::FailingKeys;
 use super::round_robin::{DuePosition, KeyQueue, KeyShare, ShareKey, ShareResult};
+use super::tenants::{Tenant, TenantEvent, Tenants};
 use super::trials::Trials;
 use crate::Millis;
 use crate::poll::{DueCursor, IdFloors};
@@ -24,6 +25,8 @@ const MAX_READ_AHEAD: usize = 1_000;
 
 /// The most keys that one lease checks for messages.
 const MAX_CHECKED: usize = 256;
+/// How many of those one tenant gets.
+const CHECKED_PER_TENANT: usize = 2;
 
 /// A request for the keys of the first `limit` due rows after a position: retries, or untried rows that have a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +41,9 @@ pub struct Scan {
 pub struct Page {
     /// Each key that may run, and the position before its first row.
     pub keys: Vec<(DuePosition, ShareKey)>,
+    /// The same for the rows of tenants. [`ShareKey::NONE`] stands for all of a tenant's rows from its position on, so
+    /// a page need not list every order key.
+    pub tenant_keys: Vec<(DuePosition, Tenant, ShareKey)>,
     pub rows: usize,
     pub last: DuePosition,
     /// The database's time.
@@ -48,15 +54,25 @@ pub struct Page {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WaitingEvent {
     /// The last of the messages that were leased together has left this process. It had this order key.
-    Finished { order_key: Option<Vec<u8>>, was_retry: bool },
+    Finished {
+        order_key: Option<Vec<u8>>,
+        was_retry: bool,
+    },
     /// It returned to the database untried, so its key keeps its place in the round-robin.
-    Returned { key: ShareKey, was_retry: bool },
+    Returned {
+        key: ShareKey,
+        was_retry: bool,
+    },
     /// The handler applied it. This and the next events have its key hash, if that orders nothing.
     Applied(Option<i32>),
     /// Its call failed in a way that an outage could explain.
-    Failed { key: Option<i32>, was_retry: bool },
+    Failed {
+        key: Option<i32>,
+        was_retry: bool,
+    },
     /// Its first attempt ended without a failure to retry.
     Settled(Option<i32>),
+    OfTenant(Tenant, TenantEvent),
 }
 
 /// A scan that may take several pages.
@@ -139,6 +155,7 @@ pub(super) struct WaitingSearch {
     newest_key: Option<ShareKey>,
     is_trying_oldest: bool,
     failing: FailingKeys,
+    pub(super) tenants: Tenants,
     /// The keys that a worker died with, and how many more of their rows are leased one by one.
     suspects: HashMap<Vec<u8>, usize>,
     /// Set once an order key has been found.
@@ -155,6 +172,7 @@ impl WaitingSearch {
     /// Scans from the first row again, because a failed lease has lost the keys that it took from the queue.
     pub(super) fn restart(&mut self) {
         (self.untried, self.retries) = Default::default();
+        self.tenants.restart();
     }
 
     /// Returns whether a scan has more pages.
@@ -184,6 +202,10 @@ impl WaitingSearch {
 
     /// Returns the pages to scan before the next shares. Answer each with [`Self::scanned`], and ask again.
     pub(super) fn scans(&mut self, now: Millis, wants_retries: bool) -> Vec<Scan> {
+        while let Some((tenant, is_retry)) = self.tenants.wake(now) {
+            self.schedule(now, tenant, is_retry);
+        }
+        self.tenants.prune(now);
         if self.untried.next_poll <= now {
             let new = self.untried.poll(now, self.poll);
             // These need no scan. They can all run, so only deleted rows could be in the way.
@@ -206,6 +228,12 @@ impl WaitingSearch {
         for (after, key) in page.keys {
             self.add(key, scan.is_retry, after);
         }
+        page.tenant_keys.sort_unstable();
+        for (after, tenant, key) in page.tenant_keys {
+            self.floors.get_or_insert_default();
+            self.tenants.scanned(&tenant, scan.is_retry, key, after);
+            self.schedule(now, tenant, scan.is_retry);
+        }
         let backoff = self.backoff;
         let class = self.class(scan.is_retry);
         let Some(mut open) = class.scan.take() else { return };
@@ -226,6 +254,24 @@ impl WaitingSearch {
             self.floors.get_or_insert_default();
         }
         self.class(is_retry).keys.add(key, after);
+    }
+
+    /// Puts a tenant last in the round-robin, if it has keys and may have a turn now.
+    pub(super) fn schedule(&mut self, now: Millis, tenant: Tenant, is_retry: bool) {
+        if self.tenants.schedule(now, &tenant, is_retry) {
+            self.class(is_retry).keys.add(ShareKey::Tenant(tenant), DuePosition::default());
+        }
+    }
+
+    /// Queues an order key with the tenant of its first row, or with none.
+    pub(super) fn hand_over(&mut self, now: Millis, share: KeyShare, tenant: Option<Tenant>) {
+        let KeyShare { key, is_retry, .. } = share;
+        match tenant {
+            Some(tenant) => {
+                self.record(now, WaitingEvent::OfTenant(tenant, TenantEvent::Due { key, is_retry }));
+            }
+            None => self.add(key, is_retry, DuePosition::default()),
+        }
     }
 
     fn class(&mut self, is_retry: bool) -> &mut Class {
@@ -262,7 +308,8 @@ impl WaitingSearch {
             Some(trials) => {
                 self.is_trying_oldest = !std::mem::take(&mut trials.wants_newest);
                 let after = DuePosition::default();
-                let share = |key| KeyShare { key, is_retry: false, after, limit: 1, is_reversed: true };
+                let share =
+                    |key| KeyShare { key, tenant: None, is_retry: false, after, limit: 1, is_reversed: true };
                 if self.is_trying_oldest {
                     self.untried.keys.take(1, false)
                 } else {
@@ -279,9 +326,13 @@ impl WaitingSearch {
     }
 
     pub(super) fn share_ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
-        let class = self.class(share.is_retry);
-        class.misses += usize::from(!matches!(result, ShareResult::More(_)));
-        class.keys.ended(now, share, result);
+        self.class(share.is_retry).misses += usize::from(!matches!(result, ShareResult::More(_)));
+        match share.tenant.clone() {
+            // A trial of the newest row was not taken from the tenant's keys.
+            Some(_) if share.is_reversed => {}
+            Some(tenant) => self.tenants.keys(&tenant, share.is_retry).ended(now, share, result),
+            None => self.class(share.is_retry).keys.ended(now, share, result),
+        }
     }
 
     /// Records that the shares have leased messages, and whether any was untried.
@@ -301,24 +352,32 @@ impl WaitingSearch {
 
     /// Returns the keys to check after shares that found nothing: as many as have been empty or busy so far. A cancellation can
     /// empty thousands, hundreds can be running, and a worker may have room to try only one at a time.
-    pub(super) fn doubtful_keys(&self) -> Vec<KeyShare> {
-        let classes = [(&self.untried, false), (&self.retries, true)].into_iter();
-        classes
-            .flat_map(|(class, is_retry)| class.keys.peek(class.misses.min(MAX_CHECKED), is_retry))
-            .collect()
+    pub(super) fn doubtful_keys(&mut self) -> Vec<KeyShare> {
+        let mut shares = Vec::new();
+        for (class, is_retry) in [(&self.untried, false), (&self.retries, true)] {
+            for share in class.keys.peek(class.misses.min(MAX_CHECKED), is_retry) {
+                if let ShareKey::Tenant(tenant) = share.key {
+                    let own = self.tenants.keys(&tenant, is_retry).peek(CHECKED_PER_TENANT, is_retry);
+                    shares.extend(own.map(|share| KeyShare { tenant: Some(tenant.clone()), ..share }));
+                } else {
+                    shares.push(share);
+                }
+            }
+        }
+        shares
     }
 
-    /// Forgets one of those keys.
-    pub(super) fn found_empty(&mut self, share: &KeyShare) {
-        let class = self.class(share.is_retry);
-        class.misses += 1;
-        class.keys.remove(&share.key);
-    }
-
-    /// Puts one of them off, as its share would.
-    pub(super) fn found_busy(&mut self, now: Millis, share: KeyShare) {
-        self.class(share.is_retry).keys.remove(&share.key);
-        self.share_ended(now, share, ShareResult::Busy);
+    /// Forgets one of those keys if it is empty, or puts it off if it is busy, as its share would.
+    pub(super) fn checked(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
+        let (tenant, is_retry) = (share.tenant.clone(), share.is_retry);
+        match &tenant {
+            Some(tenant) => self.tenants.keys(tenant, is_retry).remove(&share.key),
+            None => self.class(is_retry).keys.remove(&share.key),
+        }
+        self.share_ended(now, share, result);
+        if let Some(tenant) = tenant.filter(|tenant| !self.tenants.schedule(now, tenant, is_retry)) {
+            self.class(is_retry).keys.remove(&ShareKey::Tenant(tenant));
+        }
     }
 
     pub(super) fn record(&mut self, now: Millis, event: WaitingEvent) {
@@ -342,6 +401,12 @@ impl WaitingSearch {
             WaitingEvent::Settled(key) => {
                 self.outage.iter_mut().for_each(Trials::refund);
                 key.inspect(|key| self.failing.refund(*key));
+            }
+            WaitingEvent::OfTenant(tenant, event) => {
+                for tenant in self.tenants.record(now, &tenant, event).into_iter().chain([tenant]) {
+                    self.schedule(now, tenant.clone(), false);
+                    self.schedule(now, tenant, true);
+                }
             }
         }
     }
@@ -383,12 +448,13 @@ impl WaitingSearch {
     /// Returns when there is next something to scan or take. Retries are taken from `retries_at` on.
     pub(super) fn due(&self, retries_at: Option<Millis>) -> Millis {
         let untried = self.untried.due().max(self.next_trial());
+        let untried = self.tenants.next_wakeup().map_or(untried, |at| at.min(untried));
         retries_at.map_or(untried, |at| at.max(self.retries.due()).min(untried))
     }
 
     /// Returns whether it expects nothing until the poller has seen a due row.
     pub(super) fn is_idle(&self) -> bool {
-        self.untried.is_idle() && self.retries.is_idle()
+        self.untried.is_idle() && self.retries.is_idle() && self.tenants.next_wakeup().is_none()
     }
 }
 

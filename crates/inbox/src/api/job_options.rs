@@ -27,6 +27,7 @@ pub async fn declare<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     let job_options = JobOptions {
         is_ordered: spec.options.order != Order::None,
+        has_tenants: spec.options.tenant.is_some(),
         has_sequence: spec.versions.is_some_and(|guard| matches!(guard.versions, Versions::Sequence { .. })),
         takes_period: spec.takes_period,
         on_reuse: on_reuse(&spec.options),

@@ -8,6 +8,7 @@ pub mod handler;
 pub(crate) mod hook;
 mod inbox;
 pub mod job_options;
+mod limits;
 #[cfg(feature = "sea-orm")]
 pub mod orm;
 pub mod request;
@@ -18,5 +19,6 @@ pub use self::access::Access;
 pub use self::confirm::confirm_call;
 pub use self::hook::{Hook, Next, hook_state};
 pub use self::inbox::Inbox;
+pub use self::limits::Limits;
 pub use self::spec::{DatabaseOf, HandlerSpec, NeedsOf, assert_tombstones_arrive};
 pub use self::store::Store;

@@ -13,7 +13,7 @@ use crate::failure::{Failure, FailureKind};
 use handstamp_core::error::BoxError;
 use handstamp_core::filter::Filter;
 use handstamp_core::format::Format;
-use handstamp_core::key::{Comparison, Key, KeySource, Spelling, TimeSource, fingerprint_as};
+use handstamp_core::key::{Comparison, Key, KeyError, KeySource, Spelling, TimeSource, fingerprint_as};
 use handstamp_core::message::{Arguments, Message, Span};
 use handstamp_core::version::VersionGuard;
 use handstamp_flow::Fingerprint;
@@ -64,6 +64,17 @@ impl HandlerSpec {
         };
         let payload = fingerprint_as(comparison, message, spelling);
         if self.options.is_request { request::fingerprint(payload, message) } else { payload }
+    }
+
+    /// Returns a message's tenant, if the handler has the option.
+    pub(crate) fn tenant(&self, message: &Message, is_job: bool) -> Result<Option<Vec<u8>>, KeyError> {
+        self.options.tenant.map_or(Ok(None), |source| source.read(message, is_job))
+    }
+
+    /// Returns whether it takes a `Vec`, but needs one message at a time for its hook or for what its output inherits.
+    pub(crate) fn is_unbatched(&self) -> bool {
+        let inherits = !self.options.forward.is_empty() || (self.publishes && self.options.tenant.is_some());
+        self.span == Span::Many && (self.has_hook || inherits)
     }
 
     pub(crate) fn on_tombstone(&self) -> OnTombstone {

@@ -6,6 +6,7 @@ use crate::api::handler::Options;
 use crate::consumers::Registration;
 use crate::timers::admin::describe_schedule;
 use handstamp_core::duration::exact;
+use handstamp_flow::RateLimit;
 
 /// Returns a handler's sources, its key, and those of its declared options that differ from the defaults.
 pub fn line(consumer: &Registration<'_>, options: &Options, schema: &str) -> String {
@@ -28,14 +29,17 @@ fn settings(options: &Options) -> Vec<String> {
     let failures = options.failures;
     let retry_for = failures.retry_for.map_or_else(|| "off".to_owned(), |window| exact(window.into()));
     let park_limit = failures.park_limit.map_or_else(|| "off".to_owned(), |limit| limit.to_string());
-    let rate = options.rate_limit.map(|limit| format!("{} per {}", limit.calls, exact(limit.period.into())));
+    let rate = |limit: RateLimit| format!("{} per {}", limit.calls, exact(limit.period.into()));
     let settings = [
         ("schedule", options.schedule.map(describe_schedule)),
         ("mode", options.workers.map(|_| "stored".to_owned())),
         ("mode", options.upsert.then(|| "upsert".to_owned())),
         ("effect", options.lease.map(|lease| format!("lease({})", exact(lease)))),
         ("on_unknown", options.lease.map(|_| keyword(&options.on_unknown))),
-        ("rate_limit", rate),
+        ("rate_limit", options.rate_limit.map(rate)),
+        ("tenant", options.tenant.map(|source| source.to_string())),
+        ("per_tenant.running", options.per_tenant.running.map(|jobs| jobs.to_string())),
+        ("per_tenant.rate_limit", options.per_tenant.rate_limit.map(rate)),
         ("workers", options.workers.or(options.job_workers).map(|workers| workers.to_string())),
         ("order", Some(keyword(&options.order))),
         ("batch", options.batch.map(|batch| batch.to_string())),

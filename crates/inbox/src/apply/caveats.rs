@@ -6,7 +6,6 @@ use crate::api::handler::{OnLate, OnOutOfRange, Options, StartAt};
 use crate::api::{HandlerSpec, Store};
 use crate::status::Caveat;
 use handstamp_core::key::KeySource;
-use handstamp_core::message::Span;
 use handstamp_flow::{FailurePolicy, OnFailure, Order};
 
 /// How messages reach a handler.
@@ -122,6 +121,7 @@ fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
         (options.batch.is_some_and(|batch| batch > 1), "batch", AT_ONCE),
         (options.workers.is_some(), "mode = stored", AT_ONCE),
         (options.job_workers.is_some(), "workers", AT_ONCE),
+        (options.per_tenant.running.is_some(), "per_tenant(running)", AT_ONCE),
         (options.schedule.is_some(), "schedule", "only a worker fires it"),
     ];
     let remedy = "Remove it, unless a worker runs this handler too";
@@ -130,12 +130,11 @@ fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
 
 fn in_worker<DB: Store>(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
     let options = &spec.options;
-    let is_unbatched = spec.span == Span::Many && (spec.has_hook || !options.forward.is_empty());
     let rules = [
         (
-            is_unbatched && options.batch.is_some_and(|batch| batch > 1),
+            spec.is_unbatched() && options.batch.is_some_and(|batch| batch > 1),
             "batch",
-            "`around` and `forward` take one message at a time",
+            "`around`, `forward` and `tenant` take one message at a time",
         ),
         (
             options.job_workers.is_some_and(|workers| usize::from(workers) > DB::WRITERS),

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::api::handler::{Handler, Options};
 use crate::api::spec::Bound;
-use crate::api::{Access, HandlerSpec, NeedsOf, Store};
+use crate::api::{Access, HandlerSpec, Limits, NeedsOf, Store};
 use crate::consumers::pruning::SweepRecord;
 use crate::consumers::{self, Registration};
 use crate::dead_letters::sequences::Early;
@@ -24,6 +24,7 @@ use crate::precompiled;
 use crate::retention::{self, Window};
 use crate::transaction::Connections;
 use crate::transaction::footprint::FootprintRecorder;
+use crate::waiting::WaitingRow;
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides, Span};
 use handstamp_flow::truncation::Hazard;
@@ -71,6 +72,11 @@ impl<DB: Store> Consumer<DB> {
         H: Handler<Arguments: Arguments, Access: Access<Database = DB>>,
     {
         Self(HandlerInstance::new(HandlerSpec::of::<H>(), Box::new(Bound::<H>(state.provide()))))
+    }
+
+    /// Replaces the attribute's limits, or returns why these are invalid.
+    pub fn set_limits(&mut self, limits: &Limits) -> Result<(), String> {
+        limits.apply(self.spec().options).map(|options| self.0.set_options(options))
     }
 
     pub fn spec(&self) -> &HandlerSpec {
@@ -158,7 +164,10 @@ impl<DB: Store> Consumer<DB> {
 
     /// Records that stored messages were leased for this many workers, which may slow the storing of more.
     pub fn record_lease(&self, messages: usize, workers: usize) {
-        self.0.ingest.leased(messages, workers);
+        // Another tenant's message may be behind the backlog, and gets no turn until it is stored.
+        if self.spec().options.tenant.is_none() {
+            self.0.ingest.leased(messages, workers);
+        }
     }
 
     /// Starts a count of its unrecorded calls, unless it has `park_limit = off`.
@@ -208,6 +217,16 @@ impl<DB: Store> Consumer<DB> {
     pub fn stored_key_alone(&self, message: &Message) -> Option<Vec<u8>> {
         let message = &format::decode_offline(self.spec().format, message)?;
         Some(caught(|| self.spec().key.read(message)).map_or_else(|_| Vec::new(), |key| key.stored()))
+    }
+
+    /// Returns the tenant of a job or stored message that does not take that tenant's turns yet. It was written by a program
+    /// without the option, or parked before it was stored.
+    pub fn unassigned_tenant(&self, row: &WaitingRow) -> Option<Vec<u8>> {
+        let options = &self.spec().options;
+        options.tenant.filter(|_| !row.takes_turns() && (options.workers.is_some() || row.began_as_job()))?;
+        let message = row.message();
+        let message = format::decode_offline(self.spec().format, &message)?;
+        self.spec().tenant(&message, row.began_as_job()).ok()?
     }
 
     /// Returns a message's key, escaped for the log.

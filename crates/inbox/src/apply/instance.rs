@@ -60,10 +60,7 @@ impl<DB: Store> HandlerInstance<DB> {
         match options.lease {
             // Each external call is a batch of its own, which may share its transactions with others.
             Some(_) if options.workers.is_none() => options.batch(1),
-            // A hook and `forward` see one message.
-            None if spec.span == Span::Many && (spec.has_hook || !options.forward.is_empty()) => {
-                options.batch(1)
-            }
+            None if spec.is_unbatched() => options.batch(1),
             None if spec.span == Span::Many || spec.records => options.or_batch(BULK),
             _ => options,
         }
@@ -97,6 +94,10 @@ impl<DB: Store> HandlerInstance<DB> {
             spec,
             code,
         }
+    }
+
+    pub(super) fn set_options(&mut self, options: Options) {
+        (self.spec.options, self.rate_gate) = (options, options.rate_limit.map(RateGate::new));
     }
 
     /// Returns the gate that the current task's calls must pass.

@@ -60,6 +60,7 @@ impl ParkCause {
             attempts: self.attempts,
             message: decoded.message,
             key: decoded.stored.as_deref(),
+            tenant: decoded.tenant.as_ref().ok().and_then(Option::as_deref),
             unit: decoded.unit,
             order_key,
             sequence,

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::calls::CallLeaseResult;
 use crate::failure::{CancelCause, Failure};
@@ -22,6 +22,31 @@ tokio::task_local! {
 /// Runs `work` without rate limits, for the test kit. A worker with the same handlers keeps its limits.
 pub async fn without_rate_limits<T>(work: impl Future<Output = T>) -> T {
     UNLIMITED.scope((), work).await
+}
+
+/// Requests a lease with `begin` until it comes with its permits. Fails with `RateLimited` if they do not come soon.
+///
+/// A call waits for its tenant's permit outside the gate, where it delays no other tenant.
+pub(super) async fn take_permits<F: Future<Output = Result<Option<CallLeaseResult>, Failure>>>(
+    gate: Option<&RateGate>,
+    begin: impl Fn() -> F,
+) -> Result<Option<CallLeaseResult>, Failure> {
+    let deadline = Instant::now() + MAX_WAIT;
+    loop {
+        let result = match gate {
+            Some(gate) => gate.take(&begin).await?,
+            None => begin().await?,
+        };
+        let Some(wait) = result.as_ref().and_then(|result| result.permits.tenant_wait) else {
+            return Ok(result);
+        };
+        if Instant::now() + wait > deadline {
+            let refusal =
+                Failure::cancelled(CancelCause::RateLimited, "the tenant has reached its `rate_limit`");
+            return Err(refusal.with_retry_after(wait));
+        }
+        sleep(wait).await;
+    }
 }
 
 /// One handler's calls in this process.
@@ -87,7 +112,7 @@ impl RateGate {
     }
 
     /// Requests a lease with `begin` until it comes with a permit. Fails with `RateLimited` if none comes soon.
-    pub(super) async fn take<F: Future<Output = Result<Option<CallLeaseResult>, Failure>>>(
+    async fn take<F: Future<Output = Result<Option<CallLeaseResult>, Failure>>>(
         &self,
         begin: impl Fn() -> F,
     ) -> Result<Option<CallLeaseResult>, Failure> {
@@ -97,7 +122,7 @@ impl RateGate {
             sleep_until(self.next()).await;
             let asked = Instant::now();
             let result = begin().await?;
-            let Some(decision) = result.as_ref().and_then(|result| result.rate) else {
+            let Some(decision) = result.as_ref().and_then(|result| result.permits.consumer) else {
                 return Ok(result);
             };
             let wait = decision.next_request_in(asked.elapsed(), uuid::Uuid::now_v7().as_u64_pair().1);

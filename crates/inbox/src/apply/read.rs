@@ -33,6 +33,8 @@ pub(super) struct DecodedMessage<'a> {
     pub(super) answered_by: Option<i64>,
     /// Takes the place of `order_key` while it is stored, if it must keep its order among other keys.
     pub(super) unit_key: Option<OrderDigest>,
+    /// Its tenant, or why that cannot be read.
+    pub(super) tenant: Result<Option<Vec<u8>>, String>,
     /// The unit to store with it.
     pub(super) unit: i32,
     /// The message's hashes, if collision detection is enabled.
@@ -74,7 +76,12 @@ impl<'a> DecodedMessage<'a> {
     fn read(spec: &HandlerSpec, message: &'a Message, batch: &Batch) -> Self {
         let keyed = Self::identify(spec, message, batch);
         let (Intent::Apply, Some(key)) = (keyed.intent, &keyed.key) else { return keyed };
-        match caught(|| (spec.extract)(message, key)) {
+        match keyed
+            .tenant
+            .as_ref()
+            .map_err(String::clone)
+            .and_then(|_| caught(|| (spec.extract)(message, key)))
+        {
             Ok(each) => Self { each: Some(each), ..keyed },
             Err(error) => keyed.unreadable(batch, Reason::Decode, error),
         }
@@ -91,6 +98,7 @@ impl<'a> DecodedMessage<'a> {
             resends: None,
             answered_by: None,
             unit_key: None,
+            tenant: spec.tenant(message, batch.has_only_jobs()).map_err(|error| format!("tenant = {error}")),
             unit: NO_UNIT,
             fingerprint: None,
             event_time: EventTime::Absent,

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{HASHED, Lease, effect, milliseconds, rate_limits, release};
+use super::rate_limits::{self, Permits};
+use super::{HASHED, Lease, effect, milliseconds, release};
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
 use crate::keys;
@@ -15,7 +16,7 @@ use crate::transaction::claim::UnitWait;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 use handstamp_flow::waiting::UnitLocks;
-use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateDecision, RateLimit};
+use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateLimit};
 
 const STEP: &str = "acquiring a lease";
 
@@ -41,6 +42,8 @@ pub struct CallLeaseRequest {
     pub idempotency_key: String,
     /// The id of its waiting row.
     pub row: Option<i64>,
+    /// Its tenant, if that has a rate limit.
+    pub tenant: Option<(Vec<u8>, RateLimit)>,
     /// The units that the call must have to itself, or must not share with a retry.
     pub units: UnitLocks,
     /// Set once the call may not start, because its worker is stopping or its batch has been cancelled.
@@ -66,8 +69,8 @@ pub struct CallLeaseResult {
     pub is_requested: bool,
     /// Whether it must wait because another message of its unit is being called.
     pub is_unit_busy: bool,
-    /// The rate limit's answer, if nothing else kept the call from starting.
-    pub rate: Option<RateDecision>,
+    /// The answers of the rate limits, if nothing else kept the call from starting.
+    pub permits: Permits,
     /// A lower bound on when the lease began.
     pub since: Instant,
 }
@@ -151,8 +154,8 @@ pub async fn take<DB: TransactionStore>(
             Some(CallLeaseResult { decision: CallDecision::Make, .. }) => {
                 begun.insert(&*locked.effect, index);
             }
-            None | Some(CallLeaseResult { rate: Some(_), .. }) => unused.push(&*locked.effect),
-            Some(_) => {}
+            Some(result) if !result.permits.are_refused() => {}
+            _ => unused.push(&*locked.effect),
         }
     }
     if unused.len() == locked.len() {
@@ -285,12 +288,14 @@ async fn decide<DB: TransactionStore>(
     if request.is_cancelled.load(Ordering::Relaxed) {
         return Ok(None);
     }
-    let mut rate = None;
-    if let Some(limit) = terms.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
-        rate = Some(rate_limits::take_permit::<DB>(connection, consumer, limit).timed::<DB>(STEP).await?);
+    let mut permits = Permits::default();
+    if decision == CallDecision::Make && !is_unit_busy {
+        let tenant = request.tenant.as_ref().map(|(name, limit)| (&name[..], *limit));
+        permits = rate_limits::take_permits::<DB>(connection, consumer, terms.rate_limit, tenant)
+            .timed::<DB>(STEP)
+            .await?;
     }
-    let is_early = rate.is_some_and(|rate| rate.permit.is_none());
-    let decision = if is_unit_busy || is_early { CallDecision::Wait } else { decision };
+    let decision = if is_unit_busy || permits.are_refused() { CallDecision::Wait } else { decision };
     let lease = Lease { effect: effect(&request.idempotency_key), token };
     Ok(Some(CallLeaseResult {
         idempotency_key: locked.idempotency_key.clone(),
@@ -300,7 +305,7 @@ async fn decide<DB: TransactionStore>(
         has_succeeded: locked.has_succeeded,
         is_requested,
         is_unit_busy,
-        rate,
+        permits,
         since,
     }))
 }

@@ -20,7 +20,7 @@
 mod begin;
 mod doubt;
 mod open;
-mod rate_limits;
+pub mod rate_limits;
 mod verdict;
 
 use std::collections::HashMap;

@@ -9,9 +9,10 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::Selection;
-use crate::db::{Timed as _, acquire, audit, seconds, sql};
+use crate::db::{Timed as _, acquire, audit, expand, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::transitions;
 
 /// The most dead letters per transaction. Each may free megabytes.
@@ -43,8 +44,9 @@ pub async fn find<DB: TransactionStore>(
     selection: &Selection,
     filter: &ErasureFilter,
 ) -> Result<Unerased, Failure> {
-    let rows: Vec<(i64, bool)> = sql("
-        -- :ids, :consumer, :reason, :topic, :event_key, :message_key, :named_key, :closed_for
+    let (tenant, named_tenant) = tenants::filter(selection.tenant.as_deref());
+    let rows: Vec<(i64, bool)> = sql(expand!("
+        -- :ids, :consumer, :reason, :topic, :event_key, :message_key, :named_key, :closed_for, :tenant, :named_tenant
         SELECT d.id, d.closed_at IS NOT NULL
         FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
         WHERE d.erased_at IS NULL AND (:ids::int8[] = {empty} OR d.id {in :ids})
@@ -52,8 +54,8 @@ pub async fn find<DB: TransactionStore>(
           AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic)
           AND (:event_key::bytea IS NULL OR d.event_key = :event_key)
           AND (:message_key::bytea IS NULL OR d.message_key IN (:message_key, :named_key))
-          AND (:closed_for::int4 IS NULL OR d.closed_at <= {now + -:closed_for})
-        ORDER BY d.id")
+          AND (:closed_for::int4 IS NULL OR d.closed_at <= {now + -:closed_for}) AND {is_of_tenant}
+        ORDER BY d.id", OF_TENANT))
     .bind_list(&selection.letters)
     .bind(&selection.consumer)
     .bind(&selection.reason)
@@ -61,7 +63,7 @@ pub async fn find<DB: TransactionStore>(
     .bind(filter.event_key.as_deref())
     .bind(filter.message_key.as_deref())
     .bind(filter.named_key.as_deref())
-    .bind(filter.closed_for.map(seconds))
+    .bind(filter.closed_for.map(seconds)).bind(tenant).bind(named_tenant)
     .fetch_all(&mut *acquire(pool).await?)
     .timed_by(HOUSEKEEPING, "reading the dead letters")
     .await?;

@@ -18,6 +18,7 @@ use sqlx::Pool;
 use crate::db::{Fragments, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::TransactionStore;
+use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::{ROW, WaitingRow};
 
 /// Whether a [`Selection`] matches the row `d` of the consumer `c`, except for its `closed` field.
@@ -25,7 +26,7 @@ const SELECTION: Fragments = &[(
     "is_selected",
     "(:ids::int8[] = {empty} OR d.id {in :ids}) AND (:consumer::text IS NULL OR c.name = :consumer)
      AND (d.reason = :reason OR :reason::text IS NULL AND (d.reason <> 'stored' OR :ids <> {empty}))
-     AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic)",
+     AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic) AND {is_of_tenant}",
 )];
 
 /// Selects the dead letters that match every field that is set. Stored messages match only when selected by id or
@@ -40,6 +41,8 @@ pub struct Selection {
     pub reason: Option<String>,
     /// Their topic.
     pub topic: Option<String>,
+    /// Their tenant.
+    pub tenant: Option<String>,
     /// Whether to include closed dead letters.
     pub closed: bool,
 }
@@ -61,7 +64,8 @@ pub async fn select<DB: TransactionStore>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<WaitingRow>, Failure> {
-    fetch(pool, expand!(SELECT, ROW, SELECTION, &[("select", "{select_rows}")]), selection, limit).await
+    fetch(pool, expand!(SELECT, ROW, SELECTION, OF_TENANT, &[("select", "{select_rows}")]), selection, limit)
+        .await
 }
 
 /// Like [`select`], but reads only the first [`SUMMARY_BYTES`](crate::waiting::SUMMARY_BYTES) of each payload.
@@ -70,11 +74,17 @@ pub async fn summaries<DB: TransactionStore>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<WaitingRow>, Failure> {
-    fetch(pool, expand!(SELECT, ROW, SELECTION, &[("select", "{select_summaries}")]), selection, limit).await
+    fetch(
+        pool,
+        expand!(SELECT, ROW, SELECTION, OF_TENANT, &[("select", "{select_summaries}")]),
+        selection,
+        limit,
+    )
+    .await
 }
 
 const SELECT: &str = "
-    -- :ids, :consumer, :reason, :topic, :closed, :limit
+    -- :ids, :consumer, :reason, :topic, :closed, :limit, :tenant, :named_tenant
     {select} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit";
 
 async fn fetch<DB: TransactionStore>(
@@ -83,6 +93,7 @@ async fn fetch<DB: TransactionStore>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<WaitingRow>, Failure> {
+    let (tenant, named_tenant) = tenants::filter(selection.tenant.as_deref());
     sql(text)
         .bind_list(&selection.letters)
         .bind(&selection.consumer)
@@ -90,6 +101,8 @@ async fn fetch<DB: TransactionStore>(
         .bind(&selection.topic)
         .bind(selection.closed)
         .bind(i64::from(limit))
+        .bind(tenant)
+        .bind(named_tenant)
         .fetch_all(&mut *acquire(pool).await?)
         .timed::<DB>("reading the dead letters")
         .await

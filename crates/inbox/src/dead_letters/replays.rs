@@ -22,6 +22,7 @@ use crate::db::{
 };
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::transitions::HOLDS;
 use crate::waiting::versions::{self, VersionStore};
 use crate::waiting::{APPLIED_ELSEWHERE, REPLAYED, STALE, STOPPED, transitions};
@@ -111,19 +112,21 @@ async fn open_ids<DB: TransactionStore>(
         "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
          WHERE {is_selected} AND d.closed_at IS NULL",
     )];
+    let (tenant, named_tenant) = tenants::filter(selection.tenant.as_deref());
     sql(expand!(
-        "-- :ids, :consumer, :reason, :topic, :followers
+        "-- :ids, :consumer, :reason, :topic, :followers, :tenant, :named_tenant
          {open} AND NOT {follows}
          UNION ALL SELECT * FROM ({open} AND {follows} ORDER BY d.id + 0 LIMIT :followers) AS first ORDER BY 1",
         OPEN,
         FOLLOWS,
-        SELECTION
+        SELECTION,
+        OF_TENANT
     ))
     .bind_list(&selection.letters)
     .bind(&selection.consumer)
     .bind(&selection.reason)
     .bind(&selection.topic)
-    .bind(followers)
+    .bind(followers).bind(tenant).bind(named_tenant)
     .fetch_all(connection)
     .timed::<DB>("reading the dead letters")
     .await

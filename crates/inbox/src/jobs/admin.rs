@@ -8,6 +8,7 @@ use crate::dead_letters;
 use crate::failure::{Failure, FailureKind};
 use crate::keys::key_names;
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
+use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::{ROW, WaitingRow};
 
 /// Selects the jobs that match every field that is set.
@@ -16,6 +17,7 @@ pub struct JobFilter<'a> {
     pub consumer: Option<&'a str>,
     /// See [`key_names`].
     pub key: Option<&'a str>,
+    pub tenant: Option<&'a str>,
 }
 
 /// Returns the oldest jobs, including failed ones, with ids above `after`. Each has only the start of its payload.
@@ -26,19 +28,23 @@ pub async fn list<DB: TransactionStore>(
     limit: u32,
 ) -> Result<Vec<JobRow>, Failure> {
     let statement = sql(expand!(
-        "-- :consumer, :key, :named_key, :after, :limit
+        "-- :consumer, :key, :named_key, :after, :limit, :tenant, :named_tenant
          {select_summaries} WHERE d.id > :after
            AND ({is_job} AND d.closed_at IS NULL AND (:consumer::text IS NULL OR c.name = :consumer)
-                AND (:key::bytea IS NULL OR d.message_key IN (:key, :named_key))) IS TRUE
+                AND (:key::bytea IS NULL OR d.message_key IN (:key, :named_key)) AND {is_of_tenant}) IS TRUE
          ORDER BY d.id LIMIT :limit",
-        ROW
+        ROW,
+        OF_TENANT
     ));
+    let (tenant, named_tenant) = tenants::filter(filter.tenant);
     let statement = statement
         .bind(filter.consumer)
         .bind(filter.key.map(str::as_bytes))
         .bind(filter.key.and_then(key_names::named_by))
         .bind(after)
-        .bind(i64::from(limit));
+        .bind(i64::from(limit))
+        .bind(tenant)
+        .bind(named_tenant);
     let read = async {
         let mut transaction = begin_reading(pool).await?;
         prepare_search::<DB>(&mut transaction).await?;

@@ -2,7 +2,7 @@
 
 use super::submit::NewJob;
 use crate::db::{Session, Syntax, Value, expand};
-use crate::waiting::{DIRECT_SOURCE, NO_UNIT, order_keys};
+use crate::waiting::{DIRECT_SOURCE, NO_UNIT, order_keys, tenants};
 
 /// Inserts a job, unless its consumer is unknown or a row has its digest. With `checks_id`, which needs PostgreSQL, any copy
 /// counts too.
@@ -14,13 +14,15 @@ pub(crate) async fn insert_job(
 ) -> sqlx::Result<bool> {
     const INSERT: &str = "
         -- :consumer, :source, :digest, :event_key, :payload, :headers, :attempts, :unit, :key, :order_key,
-        -- :key_hash, :name, :id_digest, :id
+        -- :key_hash, :name, :tenant, :tenant_turn, :id_digest, :id
         INSERT INTO handstamp.dead_letters
             (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
-             message_key, order_key, turn, timer_name)
+             message_key, order_key, turn, timer_name, tenant)
         SELECT id, :source, {digest}, :event_key, :payload, :headers, :attempts, :unit, 'stored', '', {statement_time},
-               :key, CASE WHEN orders_jobs THEN :order_key END, CASE WHEN NOT orders_jobs THEN nullif(:key_hash, -1) END,
-               :name
+               :key, CASE WHEN orders_jobs THEN :order_key END,
+               coalesce(CASE WHEN has_tenants THEN nullif(:tenant_turn, -1) END,
+                        CASE WHEN NOT orders_jobs THEN nullif(:key_hash, -1) END),
+               :name, CASE WHEN has_tenants THEN :tenant END
         FROM handstamp.consumers c WHERE name = :consumer {if_new}
         ON CONFLICT DO NOTHING RETURNING ''";
     const IF_NEW: &str =
@@ -28,9 +30,9 @@ pub(crate) async fn insert_job(
     const BY_ID: &str =
         "CASE WHEN handstamp.has_job_ids(id, key_definition) THEN :id_digest::bytea ELSE :digest END";
     let (insert, parameters) = match session.syntax() {
-        Syntax::Postgres if checks_id => (expand!(INSERT, &[("if_new", IF_NEW), ("digest", BY_ID)]), 14),
-        Syntax::Postgres if !job.has_fresh_id => (expand!(INSERT, &[("if_new", ""), ("digest", BY_ID)]), 13),
-        Syntax::Postgres | Syntax::Sqlite => (expand!(INSERT, &[("if_new", ""), ("digest", ":digest")]), 12),
+        Syntax::Postgres if checks_id => (expand!(INSERT, &[("if_new", IF_NEW), ("digest", BY_ID)]), 16),
+        Syntax::Postgres if !job.has_fresh_id => (expand!(INSERT, &[("if_new", ""), ("digest", BY_ID)]), 15),
+        Syntax::Postgres | Syntax::Sqlite => (expand!(INSERT, &[("if_new", ""), ("digest", ":digest")]), 14),
     };
     let id_digest = job.id_digest();
     let values = [
@@ -46,6 +48,8 @@ pub(crate) async fn insert_job(
         Value::Bytes(job.order_key.as_ref().map(<[u8; 16]>::as_slice)),
         Value::Integer(job.key_hash.into()),
         Value::Text(job.name.as_deref()),
+        Value::Bytes(job.tenant.as_deref()),
+        Value::Integer(job.tenant.as_deref().map_or(-1, tenants::turn).into()),
         id_digest[..].into(),
         job.id.as_str().into(),
     ];
@@ -86,14 +90,14 @@ pub(crate) async fn insert_jobs(
 ) -> sqlx::Result<bool> {
     const INSERT: &str = "
         -- :consumer, :source, :unit, :bytes, :starts, :event_keys, :payloads, :headers, :keys, :order_keys,
-        -- :key_hashes, :attempts, :jobs, :names, :chosen
+        -- :key_hashes, :attempts, :jobs, :names, :chosen, :tenants, :tenant_turns
         WITH c AS MATERIALIZED (
-            SELECT id, orders_jobs, handstamp.has_job_ids(id, key_definition) AS has_job_ids
+            SELECT id, orders_jobs, has_tenants, handstamp.has_job_ids(id, key_definition) AS has_job_ids
             FROM handstamp.consumers WHERE name = :consumer
         ), inserted AS (
             INSERT INTO handstamp.dead_letters
                 (consumer, source, unit, reason, error, replay_at, attempts,
-                 payload_digest, event_key, payload, headers, message_key, order_key, turn, timer_name)
+                 payload_digest, event_key, payload, headers, message_key, order_key, turn, timer_name, tenant)
             SELECT c.id, :source, :unit, 'stored', '', {statement_time}, j.attempts,
                    CASE WHEN c.has_job_ids AND j.is_chosen THEN sha256(substr(:bytes, j.start + 32, j.event_key))
                         ELSE substr(:bytes, j.start, 32) END,
@@ -103,12 +107,15 @@ pub(crate) async fn insert_jobs(
                    substr(:bytes, j.start + 32 + j.event_key + j.payload + j.headers, j.key),
                    CASE WHEN c.orders_jobs
                         THEN substr(:bytes, j.start + 32 + j.event_key + j.payload + j.headers + j.key, j.order_key) END,
-                   CASE WHEN NOT c.orders_jobs THEN nullif(j.turn, -1) END, j.name
+                   coalesce(CASE WHEN c.has_tenants THEN j.tenant_turn END, CASE WHEN NOT c.orders_jobs THEN nullif(j.turn, -1) END),
+                   j.name, CASE WHEN c.has_tenants THEN decode(j.tenant, 'hex') END
             FROM c,
                  unnest(:starts::text::int4[], :event_keys::text::int4[], :payloads::text::int4[], :headers::text::int4[],
                         :keys::text::int4[], :order_keys::text::int4[], :key_hashes::text::int4[], :attempts::text::int4[],
-                        ARRAY(SELECT jsonb_array_elements_text(:names::text::jsonb)), :chosen::text::bool[])
-                     WITH ORDINALITY AS j (start, event_key, payload, headers, key, order_key, turn, attempts, name, is_chosen, place)
+                        ARRAY(SELECT jsonb_array_elements_text(:names::text::jsonb)), :chosen::text::bool[],
+                        :tenants::text::text[], :tenant_turns::text::int4[])
+                     WITH ORDINALITY AS j (start, event_key, payload, headers, key, order_key, turn, attempts, name, is_chosen,
+                                           tenant, tenant_turn, place)
             ORDER BY j.place
             ON CONFLICT {target} DO NOTHING RETURNING id
         )
@@ -146,12 +153,16 @@ pub(crate) async fn insert_jobs(
     // `unnest` fills a shorter array with nulls.
     let end = jobs.iter().rposition(|job| job.name.is_some()).map_or(0, |last| last + 1);
     let names = serde_json::json!(jobs[..end].iter().map(|job| &job.name).collect::<Vec<_>>()).to_string();
-    let chosen = array(&jobs.iter().map(|job| Some((!job.has_fresh_id).into())).collect::<Vec<_>>());
+    let chosen = array(&jobs.iter().map(|job| i64::from(!job.has_fresh_id)).collect::<Vec<_>>());
+    let end = jobs.iter().rposition(|job| job.tenant.is_some()).map_or(0, |last| last + 1);
+    let of_jobs = || jobs[..end].iter().map(|job| job.tenant.as_deref());
+    let tenants = array(&of_jobs().map(|tenant| tenant.map(hex::encode)).collect::<Vec<_>>());
+    let turns = array(&of_jobs().map(|tenant| tenant.map(tenants::turn)).collect::<Vec<_>>());
     let mut values =
         vec![consumer.into(), DIRECT_SOURCE.into(), Value::Integer(NO_UNIT.into()), bytes[..].into()];
     values.extend(columns.iter().map(|column| Value::from(column.as_str())));
     values.push(Value::Integer(i64::try_from(jobs.len()).unwrap_or(i64::MAX)));
-    values.extend([names.as_str(), chosen.as_str()].map(Value::from));
+    values.extend([&names, &chosen, &tenants, &turns].map(|text| Value::from(text.as_str())));
     let ids = session.fetch(insert, &values).await?.concat();
     if ids.is_empty() {
         return Ok(true);
@@ -161,8 +172,8 @@ pub(crate) async fn insert_jobs(
     session.fetch(undo, &[ids.as_str().into()]).await.map(|_| false)
 }
 
-/// Formats an array as PostgreSQL reads it.
-fn array(numbers: &[Option<i64>]) -> String {
+/// Formats an array of numbers, which may be hexadecimal, as PostgreSQL reads it.
+fn array(numbers: &[impl serde::Serialize]) -> String {
     serde_json::json!(numbers).to_string().replace('[', "{").replace(']', "}")
 }
 

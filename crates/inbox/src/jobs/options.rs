@@ -6,8 +6,10 @@ use crate::db::{ConsumerId, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub(crate) struct JobOptions {
     pub(crate) is_ordered: bool,
+    pub(crate) has_tenants: bool,
     pub(crate) has_sequence: bool,
     pub(crate) takes_period: bool,
     pub(crate) on_reuse: &'static str,
@@ -20,12 +22,13 @@ pub(crate) async fn record<DB: TransactionStore>(
     id: ConsumerId,
     options: JobOptions,
 ) -> Result<(), Failure> {
-    let JobOptions { is_ordered, has_sequence, takes_period, on_reuse, volatile } = options;
+    let JobOptions { is_ordered, has_tenants, has_sequence, takes_period, on_reuse, volatile } = options;
     let step = "registering the consumer";
     let connection = &mut *acquire(pool).await?;
-    let (was_ordered, is_current): (bool, bool) = sql("
-        SELECT orders_jobs, coalesce(has_sequence, false) = $2 AND coalesce(takes_period, false) = $3
-                            AND coalesce(on_reuse, '') = $4 AND coalesce(volatile, '[]') = $5
+    let (was_ordered, had_tenants, is_current): (bool, bool, bool) = sql("
+        SELECT orders_jobs, has_tenants,
+               coalesce(has_sequence, false) = $2 AND coalesce(takes_period, false) = $3
+               AND coalesce(on_reuse, '') = $4 AND coalesce(volatile, '[]') = $5
         FROM handstamp.consumers LEFT JOIN handstamp.job_options ON consumer = id WHERE id = $1")
     .bind(id.0)
     .bind(has_sequence)
@@ -36,9 +39,10 @@ pub(crate) async fn record<DB: TransactionStore>(
     .timed::<DB>(step)
     .await?;
     // A write would wait for SQLite's writer even if it changed nothing.
-    if was_ordered != is_ordered {
-        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2 WHERE id = $1").bind(id.0);
-        update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
+    if (was_ordered, had_tenants) != (is_ordered, has_tenants) {
+        let update =
+            sql("UPDATE handstamp.consumers SET orders_jobs = $2, has_tenants = $3 WHERE id = $1").bind(id.0);
+        update.bind(is_ordered).bind(has_tenants).execute(connection).timed::<DB>(step).await?;
     }
     if !is_current {
         sql("

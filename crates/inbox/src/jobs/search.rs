@@ -8,6 +8,7 @@ use crate::failure::{Failure, unless_denied};
 use crate::keys::key_names;
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use crate::waiting::job_state::JOB_STATE;
+use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::{ROW, WaitingRow};
 use handstamp_core::message::Message;
 use handstamp_core::record::EVENT_ID;
@@ -17,17 +18,18 @@ pub const STATES: [JobState; 5] =
     [JobState::Waiting, JobState::Running, JobState::Retrying, JobState::Stopped, JobState::Failed];
 
 const JOBS: Fragments = &[
-    ("parameters", "-- :consumer, :key, :named_key, :id, :id_header, :states, :limit, :after_timer, :after_row"),
+    ("parameters", "-- :consumer, :key, :named_key, :id, :id_header, :states, :tenant, :named_tenant, :limit, :after_timer, :after_row"),
     (
         "rows",
         "SELECT '' AS timer_id, id AS row_id, consumer, message_key, {row_state} AS state
          FROM handstamp.dead_letters d
-         WHERE closed_at IS NULL AND {is_job} AND (:id::text IS NULL OR {position headers, :id_header} > 0)",
+         WHERE closed_at IS NULL AND {is_job} AND (:id::text IS NULL OR {position headers, :id_header} > 0)
+           AND {is_of_tenant}",
     ),
     (
         "rows_and_timers",
         "{rows} UNION ALL SELECT id, 0::int8, consumer, message_key, {timer_state} FROM handstamp.timers t
-         WHERE consumer <> 0 AND schedule IS NULL AND (:id::text IS NULL OR event_id = :id)",
+         WHERE consumer <> 0 AND schedule IS NULL AND (:id::text IS NULL OR event_id = :id) AND {is_timer_of_tenant}",
     ),
     (
         "matches",
@@ -59,6 +61,7 @@ const READ_TIMERS: &str = "
 pub struct JobSearch<'a> {
     pub consumer: Option<&'a str>,
     pub key: Option<&'a str>,
+    pub tenant: Option<&'a str>,
     /// The id that `submit` returned.
     pub id: Option<&'a str>,
     /// Whether `count` and `page` leave out delayed jobs, and so need no privilege on the timers.
@@ -99,9 +102,9 @@ pub struct DelayedJob {
 impl JobSearch<'_> {
     pub async fn count<DB: TransactionStore>(self, pool: &Pool<DB>) -> Result<JobCounts, Failure> {
         let text = if self.rows_only {
-            expand!(COUNT_ROWS, JOBS, JOB_STATE)
+            expand!(COUNT_ROWS, JOBS, JOB_STATE, OF_TENANT)
         } else {
-            expand!(COUNT, JOBS, JOB_STATE)
+            expand!(COUNT, JOBS, JOB_STATE, OF_TENANT)
         };
         fetch(pool, self.statement(text, &STATES)).await.map(JobCounts)
     }
@@ -118,8 +121,11 @@ impl JobSearch<'_> {
             JobLocation::Row(row) => ("", *row),
             JobLocation::Timer(timer) => (timer.as_str(), 0),
         };
-        let text =
-            if self.rows_only { expand!(PAGE_ROWS, JOBS, JOB_STATE) } else { expand!(PAGE, JOBS, JOB_STATE) };
+        let text = if self.rows_only {
+            expand!(PAGE_ROWS, JOBS, JOB_STATE, OF_TENANT)
+        } else {
+            expand!(PAGE, JOBS, JOB_STATE, OF_TENANT)
+        };
         let statement = self.statement::<DB>(text, states);
         fetch(pool, statement.bind(i64::from(limit)).bind(timer).bind(row)).await
     }
@@ -131,12 +137,17 @@ impl JobSearch<'_> {
         states: &[JobState],
         limit: u16,
     ) -> Result<Vec<JobLocation>, Failure> {
-        fetch(pool, self.statement::<DB>(expand!(LAST, JOBS, JOB_STATE), states).bind(i64::from(limit))).await
+        fetch(
+            pool,
+            self.statement::<DB>(expand!(LAST, JOBS, JOB_STATE, OF_TENANT), states).bind(i64::from(limit)),
+        )
+        .await
     }
 
     fn statement<DB: Dialect>(self, text: &'static str, states: &[JobState]) -> Statement<DB> {
         let id_header = Message::builder().header(EVENT_ID, self.id.unwrap_or_default()).build().headers();
         let names: Vec<_> = states.iter().map(|state| state.as_str().to_owned()).collect();
+        let (tenant, named_tenant) = tenants::filter(self.tenant);
         sql(text)
             .bind(self.consumer)
             .bind(self.key.map(str::as_bytes))
@@ -144,6 +155,8 @@ impl JobSearch<'_> {
             .bind(self.id)
             .bind(id_header.as_encoded().to_vec())
             .bind_list(names)
+            .bind(tenant)
+            .bind(named_tenant)
     }
 }
 

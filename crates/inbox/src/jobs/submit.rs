@@ -9,7 +9,7 @@ use super::comparison::{self, Occasion, Submission};
 use super::{ResubmissionRefused, Submitter, insert, unattended, wakeups};
 use crate::db::{self, Dialect, Session, SqlxSession, Syntax, id_sequences};
 use crate::failure::{Condition, Failure, FailureKind};
-use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys};
+use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys, tenants};
 use handstamp_core::key::{Envelope, Key};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
@@ -32,6 +32,7 @@ pub(crate) struct NewJob {
     pub(super) order_key: Option<[u8; 16]>,
     /// -1 without a key.
     pub(super) key_hash: i32,
+    pub(super) tenant: Option<Vec<u8>>,
     /// Whether its id was generated for this submission, so that it cannot have a row yet.
     pub(super) has_fresh_id: bool,
     /// The name of its timer.
@@ -56,6 +57,7 @@ impl NewJob {
                 None,
             ),
             key_hash: job.key.as_deref().map_or(-1, key_hash),
+            tenant: tenants::of_job(&job.headers).map(<[u8]>::to_vec),
             key: job.key,
             event_key,
             payload,

@@ -104,6 +104,8 @@ macro_rules! include_migrations {
             "0084_slowdowns"
             "0085_leased_rows"
             "0086_chains"
+            "0087_tenants"
+            "0088_tenant_jobs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

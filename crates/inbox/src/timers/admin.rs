@@ -14,6 +14,7 @@ use crate::jobs::{JobRef, JobState, by_id};
 use crate::keys::key_names;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use crate::waiting::job_copies::KEYED_BY_ID;
+use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::versions::VersionStore;
 use handstamp_core::duration;
 use handstamp_schedule::Schedule;
@@ -34,6 +35,7 @@ pub struct TimerFilter {
     pub consumer: Option<String>,
     /// The job key or message key.
     pub key: Option<String>,
+    pub tenant: Option<String>,
     /// The topic of an event.
     pub topic: Option<String>,
     pub overdue_only: bool,
@@ -128,7 +130,8 @@ pub async fn cancel<DB: VersionStore>(
     is_preview: bool,
 ) -> Result<Cancellation, Failure> {
     // A schedule is overdue whenever its consumer is paused or down, which is no reason to end it.
-    let ends_schedules = !filter.ids.is_empty() || filter.name.is_some() || filter.consumer.is_some();
+    let ends_schedules = !filter.ids.is_empty()
+        || [&filter.name, &filter.consumer, &filter.tenant].iter().any(|it| it.is_some());
     let mut done = Cancellation { in_doubt: Some(Vec::new()), ..Cancellation::default() };
     let handlers = failure_jobs::handlers(pool).await?;
     let (mut batch, mut submitted) = (Vec::new(), FailureJobCounts::default());
@@ -167,7 +170,7 @@ pub async fn cancel<DB: VersionStore>(
 
 /// Selects a page of the timers that fire once, and of those that repeat.
 const PAGE: &str = "
-    -- :ids, :name, :consumer, :key, :named_key, :topic, :within_ms, :after_ms, :after_id, :limit
+    -- :ids, :name, :consumer, :key, :named_key, :topic, :within_ms, :after_ms, :after_id, :limit, :tenant, :named_tenant
     SELECT * FROM ({select due_ms, <, NULL::text AS schedule}) AS page
     UNION ALL SELECT * FROM ({select next_ms, =, schedule}) AS page
     ORDER BY fires_ms, id LIMIT :limit";
@@ -179,7 +182,7 @@ const SELECT: Fragments = &[(
             (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
      FROM handstamp.timers t WHERE {is_named} AND due_ms {compared} {repeats}
        AND (:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
-       AND (:key::bytea IS NULL OR message_key IN (:key, :named_key))
+       AND (:key::bytea IS NULL OR message_key IN (:key, :named_key)) AND {is_timer_of_tenant}
        AND (:topic::text IS NULL OR (topic = :topic AND consumer = 0))
        AND {fires} <= {unix_ms} + :within_ms AND ({fires}, id) > (:after_ms, :after_id)
      ORDER BY {fires}, id LIMIT :limit",
@@ -194,13 +197,26 @@ async fn page<DB: TransactionStore>(
     // SQLite uses no index for an optional condition, so each index has its own statement.
     let text = match (filter.ids.is_empty(), &filter.name) {
         (false, _) => {
-            expand!(PAGE, SELECT, &[("is_named", "id {in :ids} AND (:name::text IS NULL OR name = :name)")])
+            expand!(
+                PAGE,
+                SELECT,
+                OF_TENANT,
+                &[("is_named", "id {in :ids} AND (:name::text IS NULL OR name = :name)")]
+            )
         }
-        (true, Some(_)) => expand!(PAGE, SELECT, &[("is_named", ":ids::text[] = {empty} AND name = :name")]),
+        (true, Some(_)) => {
+            expand!(PAGE, SELECT, OF_TENANT, &[("is_named", ":ids::text[] = {empty} AND name = :name")])
+        }
         (true, None) => {
-            expand!(PAGE, SELECT, &[("is_named", ":ids::text[] = {empty} AND :name::text IS NULL")])
+            expand!(
+                PAGE,
+                SELECT,
+                OF_TENANT,
+                &[("is_named", ":ids::text[] = {empty} AND :name::text IS NULL")]
+            )
         }
     };
+    let (tenant, named_tenant) = tenants::filter(filter.tenant.as_deref());
     let (due_ms, id) = after.map_or((i64::MIN, ""), |timer| (timer.due_ms, timer.id.as_str()));
     let read = async {
         let mut transaction = begin_reading(pool).await?;
@@ -216,6 +232,8 @@ async fn page<DB: TransactionStore>(
             .bind(due_ms)
             .bind(id)
             .bind(i64::from(limit))
+            .bind(tenant)
+            .bind(named_tenant)
             .fetch_all(&mut *transaction)
             .await?;
         transaction.commit().await.map(|()| timers)

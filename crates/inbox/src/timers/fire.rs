@@ -76,7 +76,7 @@ pub async fn fire<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<Ve
     Ok(due)
 }
 
-/// A *group* is a consumer or a topic, and those of its keys that have one hash, which is the column `turn`.
+/// A *group* is a consumer or a topic, and those of its tenants or keys that have one hash, which is the column `turn`.
 const DUE: Fragments = &[
     ("summary", "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL"),
     // A timer whose consumer was deleted by hand stays, and is reported as overdue.

@@ -14,8 +14,8 @@ use crate::failure::Failure;
 use crate::jobs::{JobCancellation, JobState, submit, unattended};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::{self, WaitingRow, transitions};
-use handstamp_core::message::{Message, Period};
+use crate::waiting::{self, WaitingRow, tenants, transitions};
+use handstamp_core::message::{Headers, Message, Period};
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_schedule::Occurrence;
 
@@ -154,7 +154,7 @@ impl<'a> NewTimer<'a> {
     pub(super) fn resolve(mut self, now: i64) -> sqlx::Result<ResolvedTimer<'a>> {
         let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
         let (due, key_hash) = match &self.timing.due {
-            Due::Once(due) => (*due, key_hash(self.event.key.as_deref())),
+            Due::Once(due) => (*due, key_hash(self.event.key.as_deref(), &self.event.headers)),
             Due::Repeats(repeats) => {
                 let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
                 (schedule, next) = (Some(repeats.encode()), calendar.after(now));
@@ -236,9 +236,9 @@ pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx
     Ok(if was_waiting { JobCancellation::Cancelled } else { JobCancellation::NotFound })
 }
 
-/// Spreads a recipient's keys over a few groups, so that a search can visit them all.
-fn key_hash(key: Option<&[u8]>) -> i32 {
-    key.map_or(0, |key| 1 + waiting::key_hash(key) % 63)
+/// Spreads a recipient's tenants, or else its keys, over a few groups, so that a search can visit them all.
+fn key_hash(key: Option<&[u8]>, headers: &Headers) -> i32 {
+    tenants::of_job(headers).or(key).map_or(0, |key| 1 + waiting::key_hash(key) % 63)
 }
 
 pub(super) fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
@@ -288,7 +288,7 @@ pub async fn postpone<DB: TransactionStore>(
         .bind(DueTime::after(delay).delay_ms)
         .bind(&*event_id)
         .bind(headers.as_encoded())
-        .bind(key_hash(job.message_key.as_deref()))
+        .bind(key_hash(job.message_key.as_deref(), &job.headers))
         .execute(connection)
         .await?;
         if copied == 1 {

@@ -40,6 +40,8 @@ pub(crate) const MAY_RUN: Fragments = &[
         "CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
               ELSE coalesce(d.turn, -1) END",
     ),
+    // `dead_letters_turns` has the first condition. Tenants whose hashes collide have one `turn`.
+    ("of_tenant name, turn", "d.turn < -1 AND {share_key} = {turn} AND d.tenant = {name}"),
     ("backs_off", "({is_retry} AND (d.order_key IS NULL OR d.source IS DISTINCT FROM 'apply') AND {share_key} IN ({keys_in_backoff}))"),
     (
         "keys_in_backoff",

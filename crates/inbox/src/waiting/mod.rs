@@ -13,6 +13,7 @@ pub(crate) mod key_set;
 pub(crate) mod order_keys;
 pub(crate) mod park;
 mod row;
+pub mod tenants;
 pub mod transitions;
 pub mod versions;
 

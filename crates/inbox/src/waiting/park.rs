@@ -5,7 +5,7 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
-use super::transitions;
+use super::{tenants, transitions};
 use crate::db::{self, ConsumerId, id_sequences, sql};
 use crate::failure::Reason;
 use crate::transaction::TransactionStore;
@@ -39,6 +39,7 @@ pub struct NewRow<'a> {
     pub position: Option<(&'a TrackedPartition, i64)>,
     /// The queue's name, or [`DIRECT_SOURCE`](crate::waiting::DIRECT_SOURCE). Unused if the message has a position.
     pub source: &'a str,
+    pub tenant: Option<&'a [u8]>,
     /// A hash of its ordering unit at a queue broker, or [`NO_UNIT`](crate::waiting::NO_UNIT).
     pub unit: i32,
     /// The delay of its first automatic retry, if it gets one.
@@ -53,12 +54,10 @@ impl NewRow<'_> {
         self.retry_in.map(db::seconds).or((self.reason == Reason::Stored).then_some(0))
     }
 
-    /// Returns the key hash of a stored message whose key orders nothing.
+    /// Returns the column `turn` of a stored message: that of its tenant, or the hash of a key that orders nothing.
     pub(crate) fn key_hash(&self) -> Option<i32> {
-        self.message
-            .ordering_key()
-            .filter(|_| self.reason == Reason::Stored && self.order_key.is_none())
-            .map(key_hash)
+        let of_key = || self.message.ordering_key().filter(|_| self.order_key.is_none()).map(key_hash);
+        self.tenant.map(tenants::turn).or_else(of_key).filter(|_| self.reason == Reason::Stored)
     }
 
     /// Returns whether it starts a schedule of retries.

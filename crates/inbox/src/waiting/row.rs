@@ -28,7 +28,7 @@ pub(crate) const ROW: Fragments = &[
               {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
               {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
               {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
+              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.tenant, d.entity, d.version, d.failure_job, d.failed_build IS NOT NULL AS awaits_deploy,
               d.timer_name IS NOT NULL AS is_named,
               CASE WHEN {is_job} THEN {row_state} END AS job_state
        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
@@ -94,8 +94,10 @@ pub struct WaitingRow {
     pub is_due: bool,
     /// Its partition, or a hash of its ordering unit at a queue broker. `NO_UNIT` if it has none, and `None` if unknown.
     pub unit: Option<i32>,
-    /// A hash of its key, if that only selects a round-robin share.
+    /// A hash of its tenant, or of its key if that only selects a round-robin share.
     pub key_hash: Option<i32>,
+    /// Its tenant, if its handler had the option when it was written.
+    pub tenant: Option<Vec<u8>>,
     /// Above 0 if later messages with its key may have run while it held none.
     pub overtaken: i32,
     /// Its entity and version, if it belongs to a sequence.
@@ -171,10 +173,18 @@ impl WaitingRow {
         self.attempts > 0 || self.replays > 0
     }
 
+    /// Returns whether it is leased in its tenant's turns.
+    #[must_use]
+    pub fn takes_turns(&self) -> bool {
+        self.key_hash.is_some_and(|turn| turn < -1)
+    }
+
     /// Returns what the dispatcher needs to know about it.
     #[must_use]
     pub fn as_leased(&self) -> LeasedRow<'_> {
         LeasedRow {
+            id: self.id,
+            tenant: self.tenant.as_deref().filter(|_| self.takes_turns()),
             order_key: self.order_key.as_deref(),
             key_hash: self.key_hash,
             attempts: self.attempts.unsigned_abs(),
@@ -282,6 +292,7 @@ impl FromRow for WaitingRow {
             is_due,
             unit: row.get("unit")?,
             key_hash: row.get("turn")?,
+            tenant: row.get("tenant")?,
             overtaken: row.get("overtaken")?,
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,

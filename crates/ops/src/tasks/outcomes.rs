@@ -131,8 +131,9 @@ impl<DB: Store> MaintenanceTask for OutcomeMonitor<DB> {
 impl ConsumerWatch {
     fn new(&ConsumerScope { id, name, options, .. }: &ConsumerScope, patience: Duration) -> Self {
         let labels = [Label::new("consumer", name)];
-        // Due work may wait that long for a permit of the rate limit.
-        let patience = patience + Duration::from_micros(options.rate_limit.map_or(0, RateLimit::gap_micros));
+        // Due work may wait that long for the permits of the rate limits.
+        let limits = options.rate_limit.into_iter().chain(options.per_tenant.rate_limit);
+        let patience = patience + Duration::from_micros(limits.map(RateLimit::gap_micros).sum());
         Self {
             id,
             name,

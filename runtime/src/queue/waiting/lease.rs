@@ -49,7 +49,9 @@ impl Lease {
         let mut successor = None;
         for waiting in messages.iter_mut().rev() {
             waiting.batch_row.successor = successor.replace(waiting.row.id);
-            lock(&shared.dispatcher).acquired(waiting.row.was_tried());
+            let mut dispatcher = lock(&shared.dispatcher);
+            dispatcher.acquired(waiting.row.was_tried());
+            dispatcher.tenant_acquired(waiting.row.as_leased());
         }
         let lease = |(position, waiting)| Self {
             stalled: OnceLock::new(),
@@ -107,7 +109,9 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.dispatcher).released(self.waiting.row.was_tried() && self.stalled.get().is_none());
+        let mut dispatcher = lock(&self.shared.dispatcher);
+        dispatcher.released(self.waiting.row.was_tried() && self.stalled.get().is_none());
+        dispatcher.tenant_released(self.waiting.row.as_leased());
         self.shared.changed.notify_one();
     }
 }

@@ -9,7 +9,7 @@ mod receive;
 mod run;
 
 use std::hash::RandomState;
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
@@ -47,6 +47,8 @@ pub(crate) struct WaitingFeed<DB: Store> {
     clock_origin: Instant,
     hasher: RandomState,
     writes: Semaphore,
+    /// When the permits of idle tenants are next pruned.
+    next_prune: Mutex<Instant>,
 }
 
 impl<DB: Store> WaitingFeed<DB> {
@@ -70,6 +72,7 @@ impl<DB: Store> WaitingFeed<DB> {
             is_external: binding.consumer.options().lease.is_some(),
             has_rate_limit: binding.consumer.rate_gate().is_some(),
             has_sequence: binding.consumer.has_sequence(),
+            tenants: binding.consumer.options().tenant.map(|_| binding.consumer.options().per_tenant),
         };
         let dispatcher = Dispatcher::new(binding.config, options);
         binding.config = dispatcher.scheduler_config();
@@ -85,6 +88,7 @@ impl<DB: Store> WaitingFeed<DB> {
             clock_origin: Instant::now(),
             hasher: RandomState::new(),
             writes: Semaphore::new(MAX_WRITES),
+            next_prune: Instant::now().into(),
         })
     }
 

@@ -11,17 +11,20 @@ use tokio::time::{Instant, sleep_until};
 use super::WaitingFeed;
 use super::lease::Lease;
 use crate::batch::WaitingMessage;
-use crate::context::stopped;
+use crate::context::{lock, stopped};
 use crate::queue::feed::{Binding, Item};
 use handstamp_flow::queue::Arrival;
 use handstamp_flow::waiting::{LeaseEnd, NextLease, Route};
 use handstamp_flow::{Order, OrderKey};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::RateGate;
+use handstamp_inbox::calls::rate_limits;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
-use handstamp_inbox::waiting::{DIRECT_SOURCE, WaitingRow};
+use handstamp_inbox::waiting::{DIRECT_SOURCE, WaitingRow, transitions};
 use handstamp_ops::tasks::poller::WorkKind;
+
+const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 
 impl<DB: Store> WaitingFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
@@ -58,7 +61,11 @@ impl<DB: Store> WaitingFeed<DB> {
                 writer = context.resources.writer() => writer,
             };
             let until = Instant::now() + self.lease;
-            match self.lease().await {
+            let leased = async {
+                self.prune_permits().await?;
+                self.assign_tenants(self.lease().await?).await
+            };
+            match leased.await {
                 Ok(chains) if chains.is_empty() => {}
                 Ok(chains) => return chains.into_iter().flat_map(|chain| self.items(chain, until)).collect(),
                 Err(failure) => reporter.statement_failed(&failure),
@@ -92,6 +99,42 @@ impl<DB: Store> WaitingFeed<DB> {
         chains
     }
 
+    /// Gives back the rows that were leased outside their tenants' turns, and returns the others.
+    async fn assign_tenants(
+        &self,
+        mut chains: Vec<Vec<WaitingRow>>,
+    ) -> Result<Vec<Vec<WaitingRow>>, Failure> {
+        let mut unassigned = Vec::new();
+        for chain in &mut chains {
+            let mut tenants =
+                chain.iter().map(|row| self.binding.consumer.unassigned_tenant(row)).enumerate();
+            if let Some((index, Some(tenant))) = tenants.find(|(_, tenant)| tenant.is_some()) {
+                // A successor has no lease yet.
+                unassigned
+                    .extend(chain.drain(index..).next().filter(|_| index == 0).map(|row| (row, tenant)));
+            }
+        }
+        if !unassigned.is_empty() {
+            transitions::assign_tenants(&self.binding.context.pool, &mut unassigned).await?;
+            let mut dispatcher = self.dispatcher();
+            for (row, _) in &unassigned {
+                dispatcher.assigned(row.as_leased());
+            }
+            chains.retain(|chain| !chain.is_empty());
+        }
+        Ok(chains)
+    }
+
+    async fn prune_permits(&self) -> Result<(), Failure> {
+        let Binding { context, consumer, id, .. } = &self.binding;
+        if consumer.spec().options.per_tenant.rate_limit.is_none() || Instant::now() < *lock(&self.next_prune)
+        {
+            return Ok(());
+        }
+        *lock(&self.next_prune) = Instant::now() + PRUNE_INTERVAL;
+        rate_limits::prune(&context.pool, *id).await
+    }
+
     fn items(&self, chain: Vec<WaitingRow>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
         let consumer = &self.binding.consumer;
         let mut chain: Vec<_> = chain.into_iter().map(|row| WaitingMessage::new(consumer, row)).collect();
@@ -100,13 +143,10 @@ impl<DB: Store> WaitingFeed<DB> {
         let group = self.group(&chain[0]);
         Lease::chain(chain, until, &self.shared).into_iter().map(move |lease| {
             let WaitingMessage { row, message, .. } = &lease.waiting;
-            let arrival = Arrival {
-                unit,
-                group,
-                key: message.ordering_key().map(|key| OrderKey(self.hasher.hash_one(key))),
-                bytes: message.expanded_size(),
-                ..self.dispatcher().arrival(row.as_leased())
-            };
+            let arrival = self.dispatcher().arrival(row.as_leased());
+            let key =
+                arrival.key.or_else(|| message.ordering_key().map(|key| OrderKey(self.hasher.hash_one(key))));
+            let arrival = Arrival { unit, group, key, bytes: message.expanded_size(), ..arrival };
             Item {
                 message: message.clone(),
                 arrival,

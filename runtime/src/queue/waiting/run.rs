@@ -84,7 +84,7 @@ impl<DB: Store> WaitingFeed<DB> {
                     dispatcher.committed(done.dispositions.len(), retries, batch.elapsed().into());
                     for (waiting, disposition) in messages.iter().zip(&done.dispositions) {
                         if *disposition == Disposition::Applied {
-                            dispatcher.applied(now, waiting.row.key_hash);
+                            dispatcher.applied(now, waiting.row.as_leased(), batch.elapsed().into());
                         }
                     }
                 });

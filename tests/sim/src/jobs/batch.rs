@@ -4,7 +4,7 @@ use handstamp_flow::queue::{QueueBatch, QueueEvent};
 use handstamp_flow::waiting::ParkCause;
 use handstamp_flow::{BatchReport, CallDecision, CallEnd, CallHistory, Millis, Outcome};
 
-use super::permits::{PermitRequest, PermitStep};
+use super::permits::{PermitRequest, PermitStep, take_tenant_permit};
 use super::process::{Job, Process, ROUND_TRIP};
 use super::scenario::Fault;
 use super::table::Row;
@@ -32,8 +32,8 @@ impl Process {
 
     /// Ends a batch's stage.
     pub(super) fn advance(&mut self, env: &mut Environment, batch: QueueBatch, stage: Stage) -> Checked {
-        let (row, options, fault) =
-            (self.job(&batch).row.clone(), env.scenario.options, env.scenario.fault_at(env.now));
+        let (row, options) = (self.job(&batch).row.clone(), env.scenario.options);
+        let fault = env.scenario.fault_of(env.now, &row);
         let history = CallHistory { open: row.open_calls, ..CallHistory::default() };
         if stage == Stage::Calling {
             self.call_ended(env, &batch, &row)?;
@@ -52,6 +52,8 @@ impl Process {
             env.calls.asked(&row);
             let step = self.request_permit(env);
             self.follow_request(env, batch, &row, step);
+        } else if let Some(wait) = take_tenant_permit(env, &row) {
+            self.batches.insert((env.now + wait, batch.id), (batch, stage));
         } else if options.has_rate_limit
             && !env.scenario.is_paced
             && fault == Fault::None
@@ -67,7 +69,7 @@ impl Process {
             }
             env.calls.started(env.now, &env.scenario, &env.table, &row)?;
             env.table.row(row.id).open_calls += u32::from(options.is_external);
-            let took = if fault == Fault::Outage { ROUND_TRIP } else { env.scenario.call_time };
+            let took = if fault == Fault::Outage { ROUND_TRIP } else { env.scenario.call_time_of(&row) };
             self.batches.insert((env.now + took, batch.id), (batch, Stage::Calling));
         }
         Ok(())
@@ -91,7 +93,7 @@ impl Process {
 
     fn call_ended(&mut self, env: &mut Environment, batch: &QueueBatch, row: &Row) -> Checked {
         env.calls.ended(env.now, row);
-        let fault = env.scenario.fault_at(env.now);
+        let fault = env.scenario.fault_of(env.now, row);
         let end = match fault {
             Fault::Outage | Fault::Rejections => CallEnd::Other,
             Fault::Writes => CallEnd::Unrecorded,
@@ -120,9 +122,9 @@ impl Process {
                     next.is_leased = true;
                     env.table.take(env.now, next.row.id);
                 }
-                let handlers = Millis(env.scenario.call_time);
+                let handlers = Millis(env.scenario.call_time_of(row));
                 self.dispatcher.committed(1, row.is_retry().into(), handlers);
-                self.dispatcher.applied(Millis(env.now), row.as_leased().key_hash);
+                self.dispatcher.applied(Millis(env.now), row.as_leased(), handlers);
                 self.finish(
                     batch,
                     Outcome::Done,

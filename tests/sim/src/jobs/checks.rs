@@ -8,6 +8,7 @@ use handstamp_flow::waiting::ShareKey;
 use super::permits::LIMIT;
 use super::scenario::{Fault, Keys, PARK_LIMIT, Scenario, TENANTS};
 use super::table::{Row, Table};
+use super::tenants::{TenantCalls, is_large};
 use crate::check::{Checked, ensure};
 use crate::report::Invariant;
 
@@ -30,6 +31,7 @@ pub(super) struct Calls {
     started: BTreeMap<bool, u64>,
     /// How many calls have started since each job first asked for a permit.
     lost_permits: BTreeMap<i64, u64>,
+    pub(super) tenant: TenantCalls,
 }
 
 impl Calls {
@@ -44,6 +46,10 @@ impl Calls {
         ensure(table.is_first(row) && self.running.insert(row.id), Invariant::Order, || {
             format!("{row:?} started at {now}")
         })?;
+        if let Some(trouble) = scenario.trouble {
+            let running = self.running.iter().filter(|id| is_large(&table.rows[id])).count();
+            return self.tenant.started(now, trouble, row, running);
+        }
         let lost = self.lost_permits.remove(&row.id).unwrap_or(0);
         ensure(lost <= MAX_LOST_PERMITS, Invariant::BoundedWait, || {
             format!("{row:?} had lost {lost} permits at {now}")

@@ -8,6 +8,7 @@ mod permits;
 mod process;
 mod scenario;
 mod table;
+mod tenants;
 mod world;
 
 pub(crate) use world::JobWorld;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use handstamp_flow::{Millis, RateDecision, RateLimit};
 
 use super::process::Process;
-use super::table::micros;
+use super::table::{Row, micros};
 use super::world::Environment;
 
 /// A process leases one job ahead of these permits, and does so as soon as the last has had its own.
@@ -34,6 +34,15 @@ pub(super) enum PermitStep {
     Until(u64, PermitRequest),
     Granted,
     Missed,
+}
+
+/// Takes the permit of a job's tenant, or returns how long to wait for it.
+pub(super) fn take_tenant_permit(env: &mut Environment, row: &Row) -> Option<u64> {
+    let limit = env.scenario.options.tenants?.rate_limit?;
+    let permits = env.table.permits.entry(row.tenant.clone()?).or_default();
+    let RateDecision { permit, wait_micros } = limit.admit(permits.taken, micros(env.now));
+    permits.taken = permit.unwrap_or(permits.taken);
+    permit.is_none().then(|| wait_micros.div_ceil(1_000))
 }
 
 impl Process {

@@ -13,7 +13,8 @@ use super::checks::Harm;
 use super::scenario::{Fault, PARK_LIMIT};
 use super::table::Row;
 use super::world::Environment;
-use crate::check::Checked;
+use crate::check::{Checked, ensure};
+use crate::report::Invariant;
 
 /// How long a transaction takes next to the database.
 pub(super) const ROUND_TRIP: u64 = 2;
@@ -185,9 +186,10 @@ impl Process {
             let (ticket, leased) = (Ticket(self.next_ticket), row.as_leased());
             self.next_ticket += 1;
             let tenant = leased.key_hash.or(leased.order_key.map(|key| key[0].into()));
-            let key = tenant.map(|tenant| OrderKey(tenant.unsigned_abs().into()));
-            let group = env.scenario.group(&row);
-            arrivals.push((ticket, Arrival { unit, group, key, ..self.dispatcher.arrival(leased) }));
+            let arrival = self.dispatcher.arrival(leased);
+            let key = arrival.key.or(tenant.map(|tenant| OrderKey(tenant.unsigned_abs().into())));
+            arrivals.push((ticket, Arrival { unit, group: env.scenario.group(&row), key, ..arrival }));
+            self.dispatcher.tenant_acquired(leased);
             self.dispatcher.acquired(row.is_retry());
             let successor = (index + 1 < length).then_some(Ticket(self.next_ticket));
             self.jobs.insert(
@@ -201,11 +203,13 @@ impl Process {
     fn release(&mut self, ticket: Ticket) -> Job {
         let job = self.jobs.remove(&ticket).expect("a ticket is released once");
         self.dispatcher.released(job.row.is_retry());
+        self.dispatcher.tenant_released(job.row.as_leased());
         job
     }
 
     pub(super) fn give_back(&mut self, env: &mut Environment, row: &Row) {
-        let keeps_place = !row.is_retry() && row.key == ShareKey::NONE;
+        let keeps_place = !row.is_retry() && row.key == ShareKey::NONE && row.tenant.is_none();
+        env.calls.tenant.given_back(row);
         env.table.reschedule(row.id, if keeps_place { row.due } else { env.now }, row.is_taken);
         self.dispatcher.returned(Millis(env.now), row.as_leased());
     }
@@ -214,6 +218,7 @@ impl Process {
         let Some(GiveBack { jobs, closes, .. }) = self.giving_back.pop_front() else { return };
         for job in jobs.into_iter().rev() {
             self.dispatcher.released(job.row.is_retry());
+            self.dispatcher.tenant_released(job.row.as_leased());
             if job.is_leased {
                 self.give_back(env, &job.row);
             }
@@ -263,6 +268,9 @@ impl Process {
                 });
             }
             QueueAction::Circuit { is_open } => {
+                ensure(env.scenario.trouble.is_none(), Invariant::Bounded, || {
+                    "one tenant opened the breaker".to_owned()
+                })?;
                 self.dispatcher.set_circuit(now, is_open);
                 let leasing = match &self.receive {
                     Receive::Leasing { chains: Some(chains), .. } => chains.len(),

@@ -7,6 +7,7 @@ use handstamp_flow::waiting::{DispatchOptions, ShareKey};
 use handstamp_flow::{Millis, OnFailure, OnUnknown, Order, OrderKey, RetryPolicy};
 
 use super::table::Row;
+use super::tenants::Trouble;
 use crate::random::Random;
 
 pub(super) const PARK_LIMIT: u32 = 10;
@@ -52,6 +53,8 @@ pub(super) struct Scenario {
     pub(super) distance: u64,
     /// Whether the processes race for each permit. Otherwise a rate limit only makes a few jobs miss theirs.
     pub(super) is_paced: bool,
+    /// Set if the jobs have tenants.
+    pub(super) trouble: Option<Trouble>,
     pub(super) fault: Fault,
     /// At its end, an operator resumes the consumer.
     pub(super) fault_time: Range<u64>,
@@ -99,6 +102,7 @@ impl Scenario {
                 is_external,
                 has_rate_limit: is_external && random.chance(250),
                 has_sequence: false,
+                tenants: None,
             },
             on_unknown: random.pick(&[OnUnknown::Park, OnUnknown::Retry]),
             keys: random.pick(&[Keys::None, Keys::Unordered, Keys::Ordered]),
@@ -110,6 +114,7 @@ impl Scenario {
             give_back_time: 0,
             distance: 0,
             is_paced: false,
+            trouble: None,
         }
     }
 
@@ -173,6 +178,14 @@ impl Scenario {
     /// Returns when each dead letter's retry is due, and its partition.
     pub(super) fn dead_letters(&self, random: &mut Random) -> Vec<(u64, u8)> {
         (0..self.partitions).cycle().take(12).map(|partition| (random.below(4_000), partition)).collect()
+    }
+
+    pub(super) fn fault_of(&self, now: u64, row: &Row) -> Fault {
+        self.trouble.map_or(self.fault_at(now), |trouble| trouble.fault(row))
+    }
+
+    pub(super) fn call_time_of(&self, row: &Row) -> u64 {
+        self.trouble.map_or(self.call_time, |trouble| trouble.call_time(row))
     }
 
     pub(super) fn fault_at(&self, now: u64) -> Fault {

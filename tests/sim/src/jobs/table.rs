@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use handstamp_flow::Millis;
 use handstamp_flow::waiting::{
-    Candidate, DuePosition, KeyShare, LeaseStep, LeaseTransaction, LeasedRow, Page, Scan, ShareKey, ShareRows,
+    Candidate, DuePosition, KeyShare, LeaseStep, LeaseTransaction, LeasedRow, Page, Scan, ShareKey,
+    ShareRows, Tenant, TenantLoad,
 };
+use handstamp_flow::{Millis, TenantPermits};
 
 /// No job outlasts it, so the model renews none.
 const LEASE: u64 = 30_000;
+/// How many order keys of one tenant a scan lists, and how many rows a walk reads. Both are small, so that a short backlog exceeds them.
+const SCANNED_KEYS: usize = 4;
+const WALKED_ROWS: usize = 64;
 
 /// Converts a time to the database's clock, which is well above zero.
 pub(super) fn micros(time: u64) -> i64 {
@@ -19,6 +23,7 @@ pub(super) fn micros(time: u64) -> i64 {
 pub(super) struct Row {
     pub(super) id: i64,
     pub(super) key: ShareKey,
+    pub(super) tenant: Option<Tenant>,
     /// Set if it is the dead letter of a Kafka record.
     pub(super) partition: Option<u8>,
     pub(super) due: u64,
@@ -36,6 +41,7 @@ impl Row {
         Self {
             id,
             key,
+            tenant: None,
             partition: None,
             due,
             waits_since: due,
@@ -56,8 +62,11 @@ impl Row {
         let (order_key, key_hash) = match &self.key {
             ShareKey::Ordered(key) => (Some(key.as_slice()), None),
             ShareKey::Unordered(hash) => (None, (self.key != ShareKey::NONE).then_some(*hash)),
+            ShareKey::Tenant(_) => unreachable!("a tenant is no key"),
         };
         LeasedRow {
+            id: self.id,
+            tenant: self.tenant.as_ref().map(Tenant::name),
             order_key,
             key_hash,
             attempts: self.attempts,
@@ -80,40 +89,54 @@ impl Row {
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) rows: BTreeMap<i64, Row>,
-    by_due: BTreeSet<(u64, i64)>,
+    /// The untried rows and the retries, by their due times.
+    by_due: [BTreeSet<DuePosition>; 2],
+    /// The same for each tenant, and for the rows without one.
+    by_tenant: BTreeMap<(Option<Tenant>, bool), BTreeSet<DuePosition>>,
+    by_key: BTreeMap<ShareKey, BTreeSet<i64>>,
+    pub(super) permits: BTreeMap<Tenant, TenantPermits>,
 }
 
 impl Table {
-    pub(super) fn new(jobs: Vec<(u64, ShareKey)>, dead_letters: Vec<(u64, u8)>) -> Self {
-        let mut ids = 1..;
-        let mut rows: BTreeMap<_, _> =
-            jobs.into_iter().zip(&mut ids).map(|((due, key), id)| (id, Row::job(id, due, key))).collect();
-        for (id, (due, partition)) in ids.zip(dead_letters) {
-            rows.insert(id, Row::dead_letter(id, due, partition));
+    pub(super) fn new(jobs: Vec<(u64, ShareKey, Option<Tenant>)>, dead_letters: Vec<(u64, u8)>) -> Self {
+        let (mut table, mut ids) = (Self::default(), 1..);
+        for ((due, key, tenant), id) in jobs.into_iter().zip(&mut ids) {
+            table.insert(Row { tenant, ..Row::job(id, due, key) });
         }
-        Self { by_due: rows.values().map(|row| (row.due, row.id)).collect(), rows }
+        for (id, (due, partition)) in ids.zip(dead_letters) {
+            table.insert(Row::dead_letter(id, due, partition));
+        }
+        table
     }
 
+    fn insert(&mut self, row: Row) {
+        self.by_due[usize::from(row.is_retry())].insert(row.position());
+        self.by_tenant.entry((row.tenant.clone(), row.is_retry())).or_default().insert(row.position());
+        self.by_key.entry(row.key.clone()).or_default().insert(row.id);
+        self.rows.insert(row.id, row);
+    }
+
+    /// Returns a row, to change what no index has.
     pub(super) fn row(&mut self, id: i64) -> &mut Row {
         self.rows.get_mut(&id).expect("the job is open")
     }
 
-    pub(super) fn close(&mut self, id: i64) {
+    pub(super) fn close(&mut self, id: i64) -> Row {
         let row = self.rows.remove(&id).expect("a job closes once");
-        self.by_due.remove(&(row.due, id));
+        self.by_due[usize::from(row.is_retry())].remove(&row.position());
+        self.by_tenant.entry((row.tenant.clone(), row.is_retry())).or_default().remove(&row.position());
+        self.by_key.entry(row.key.clone()).or_default().remove(&id);
+        row
     }
 
     pub(super) fn reschedule(&mut self, id: i64, due: u64, is_taken: bool) {
-        self.by_due.remove(&(self.rows[&id].due, id));
-        self.by_due.insert((due, id));
-        let row = self.row(id);
-        (row.due, row.is_taken) = (due, is_taken);
+        let row = self.close(id);
+        self.insert(Row { due, is_taken, ..row });
     }
 
     pub(super) fn retry_at(&mut self, id: i64, due: u64, attempts: u32) {
-        self.reschedule(id, due, false);
-        let row = self.row(id);
-        (row.waits_since, row.attempts) = (due, attempts);
+        let row = self.close(id);
+        self.insert(Row { due, is_taken: false, waits_since: due, attempts, ..row });
     }
 
     /// Passes the lease of a closed row to its successor, or begins one.
@@ -123,11 +146,11 @@ impl Table {
 
     /// Returns when the poller first sees a due row.
     pub(super) fn first_due(&self) -> Option<u64> {
-        self.by_due.first().map(|(due, _)| *due)
+        self.by_due.iter().filter_map(BTreeSet::first).map(|first| self.rows[&first.id].due).min()
     }
 
     fn of_key(&self, key: &ShareKey) -> impl Iterator<Item = &Row> {
-        self.rows.values().filter(move |row| row.key == *key)
+        self.by_key.get(key).into_iter().flatten().map(|id| &self.rows[id])
     }
 
     /// Returns whether no open row must run before this one.
@@ -136,24 +159,51 @@ impl Table {
             || self.of_key(&row.key).next().is_some_and(|first| first.id == row.id)
     }
 
-    fn due(&self, now: u64, is_retry: bool) -> impl DoubleEndedIterator<Item = &Row> {
-        self.by_due
-            .range(..(now + 1, 0))
-            .map(|(_, id)| &self.rows[id])
-            .filter(move |row| row.is_retry() == is_retry)
+    /// Returns the rows of an index that follow a position, and are due.
+    fn due<'a>(
+        &'a self,
+        index: &'a BTreeSet<DuePosition>,
+        after: DuePosition,
+        now: u64,
+    ) -> impl DoubleEndedIterator<Item = &'a Row> {
+        let end = DuePosition { micros: micros(now), id: i64::MAX }.max(after);
+        index
+            .range(after..=end)
+            .filter(move |position| **position > after)
+            .map(|position| &self.rows[&position.id])
     }
 
     fn scan(&self, now: u64, scan: Scan) -> Page {
-        let mut page = Page { now_micros: micros(now), ..Page::default() };
-        let is_listed =
-            |row: &&Row| (scan.is_retry || row.key != ShareKey::NONE) && row.position() > scan.after;
-        for row in self.due(now, scan.is_retry).filter(is_listed) {
-            page.rows += 1;
-            if page.keys.iter().all(|(_, key)| *key != row.key) {
-                page.keys.push((DuePosition { id: 0, ..row.position() }, row.key.clone()));
+        let (mut page, mut listed) = (Page { now_micros: micros(now), ..Page::default() }, BTreeMap::new());
+        let is_listed = |row: &&Row| scan.is_retry || row.key != ShareKey::NONE || row.tenant.is_some();
+        let index = &self.by_due[usize::from(scan.is_retry)];
+        for row in self.due(index, scan.after, now).filter(is_listed).take(scan.limit) {
+            (page.rows, page.last) = (page.rows + 1, row.position());
+            let position = DuePosition { id: 0, ..row.position() };
+            let keys: &mut BTreeSet<_> = listed.entry(&row.tenant).or_default();
+            match &row.tenant {
+                None if keys.insert(&row.key) => page.keys.push((position, row.key.clone())),
+                Some(tenant) if keys.len() <= SCANNED_KEYS && keys.insert(&row.key) => {
+                    let key = if keys.len() > SCANNED_KEYS { ShareKey::NONE } else { row.key.clone() };
+                    page.tenant_keys.push((position, tenant.clone(), key));
+                }
+                _ => {}
             }
         }
         page
+    }
+
+    fn load(&self, now: u64, tenant: &Tenant) -> TenantLoad {
+        let later = DuePosition { micros: micros(now), id: i64::MAX };
+        let classes = [false, true].map(|is_retry| self.by_tenant.get(&(Some(tenant.clone()), is_retry)));
+        let rows = classes.into_iter().flatten().flat_map(|index| index.range(later..));
+        TenantLoad {
+            running: rows.filter(|position| self.rows[&position.id].is_taken).count(),
+            permits: TenantPermits {
+                now: micros(now),
+                ..self.permits.get(tenant).copied().unwrap_or_default()
+            },
+        }
     }
 
     fn find(&self, now: u64, share: &KeyShare) -> ShareRows {
@@ -161,16 +211,27 @@ impl Table {
         if let ShareKey::Ordered(_) = share.key {
             let first = self.of_key(&share.key).next();
             let due = first.filter(|row| row.due <= now && row.is_retry() == share.is_retry);
-            let is_busy = due.is_some() || first.is_some_and(|row| row.is_taken);
-            return ShareRows { candidates: due.map(candidate).into_iter().collect(), is_busy };
+            return ShareRows {
+                candidates: due.map(candidate).into_iter().collect(),
+                is_busy: due.is_some() || first.is_some_and(|row| row.is_taken),
+                tenant: first.and_then(|row| row.tenant.clone()),
+                stopped_at: None,
+            };
         }
+        let Some(index) = self.by_tenant.get(&(share.tenant.clone(), share.is_retry)) else {
+            return ShareRows::default();
+        };
         let mut due =
-            self.due(now, share.is_retry).filter(|row| row.key == share.key && row.position() > share.after);
+            self.due(index, share.after, now).filter(|row| share.tenant.is_some() || row.key == share.key);
         let next = || if share.is_reversed { due.next_back() } else { due.next() };
-        ShareRows {
-            candidates: std::iter::from_fn(next).take(share.limit).map(candidate).collect(),
-            is_busy: false,
-        }
+        let read: Vec<_> = std::iter::from_fn(next)
+            .take(share.tenant.as_ref().map_or(share.limit, |_| WALKED_ROWS))
+            .collect();
+        let runnable = read.iter().filter(|row| self.is_first(row)).take(share.limit);
+        let candidates: Vec<_> = runnable.map(|row| candidate(row)).collect();
+        let last =
+            read.get(WALKED_ROWS - 1).filter(|_| share.tenant.is_some() && candidates.len() < share.limit);
+        ShareRows { candidates, stopped_at: last.map(|row| row.position()), ..ShareRows::default() }
     }
 
     /// Executes a lease. Returns each leased row as it was before, followed by its successors.
@@ -180,9 +241,13 @@ impl Table {
             step = match step {
                 LeaseStep::Scan(scan) => lease.scanned(scan, self.scan(now, scan), Millis(0)),
                 LeaseStep::FindNewest => {
-                    let newest =
-                        self.due(now, false).rfind(|row| row.key != ShareKey::NONE && self.is_first(row));
+                    let newest = self
+                        .due(&self.by_due[0], DuePosition::default(), now)
+                        .rfind(|row| row.key != ShareKey::NONE && self.is_first(row));
                     lease.found_newest(newest.map(|row| row.key.clone()))
+                }
+                LeaseStep::Admit(tenants) => {
+                    lease.admitted(tenants.iter().map(|tenant| Some(self.load(now, tenant))).collect())
                 }
                 LeaseStep::Find(shares) => {
                     lease.found(shares.into_iter().map(|share| (self.find(now, &share), share)))
@@ -191,7 +256,9 @@ impl Table {
                 LeaseStep::End => return Vec::new(),
             };
         };
-        lease.leased(ids.iter().map(|id| self.rows[id].as_leased()));
+        for (tenant, reserved) in lease.leased(ids.iter().map(|id| self.rows[id].as_leased())) {
+            self.permits.entry(tenant).or_default().reserved = reserved;
+        }
         let mut chains: Vec<_> = ids.iter().map(|id| vec![self.rows[id].clone()]).collect();
         let growing = chains.iter_mut().filter(|chain| {
             let head = chain[0].as_leased();

@@ -8,6 +8,7 @@ use super::permits::LastPermit;
 use super::process::{Process, ROUND_TRIP};
 use super::scenario::Scenario;
 use super::table::Table;
+use super::tenants::{self, Trouble};
 use crate::check::{Checked, ensure};
 use crate::random::Random;
 use crate::report::{Invariant, Report};
@@ -48,16 +49,47 @@ impl JobWorld {
         let mut random = Random::new(seed ^ STREAM);
         let mut scenario = Scenario::draw(&mut random);
         scenario.deploy(&mut Random::new(scenario.config.seed));
+        let operations = Self::operations(&scenario, &mut random);
+        let jobs = scenario.jobs(&mut random).into_iter().map(|(due, key)| (due, key, None)).collect();
+        let table = Table::new(jobs, scenario.dead_letters(&mut random));
+        Self::of(scenario, random, table, operations, trace)
+    }
+
+    /// Every fourth seed has a scenario with tenants.
+    pub(crate) fn with_tenants(seed: u64, trace: bool) -> Option<Self> {
+        let trouble = Random::new(seed ^ STREAM).pick(&Trouble::ALL);
+        seed.is_multiple_of(4).then(|| Self::beside_backlog(seed, trouble, 500, trace))
+    }
+
+    fn beside_backlog(seed: u64, trouble: Trouble, backlog: u32, trace: bool) -> Self {
+        let mut random = Random::new(!seed ^ STREAM);
+        let mut scenario = Scenario::draw(&mut random);
+        trouble.configure(&mut scenario, &mut random);
+        let operations = Self::operations(&scenario, &mut random);
+        let table = Table::new(tenants::jobs(&scenario, backlog, &mut random), Vec::new());
+        Self::of(scenario, random, table, operations, trace)
+    }
+
+    fn operations(scenario: &Scenario, random: &mut Random) -> Vec<(u64, Operation)> {
         // The fault's last dead letters are written just after it.
         let mut operations = vec![(scenario.fault_time.end + 100, Operation::Resume)];
         for _ in 0..random.below(3) {
             operations.push((random.below(8_000), random.pick(&[Operation::Kill, Operation::Shutdown])));
         }
         operations.sort_unstable_by(|one, other| other.cmp(one));
+        operations
+    }
+
+    fn of(
+        scenario: Scenario,
+        random: Random,
+        table: Table,
+        operations: Vec<(u64, Operation)>,
+        trace: bool,
+    ) -> Self {
         if trace {
             println!("{scenario:?} {operations:?}");
         }
-        let table = Table::new(scenario.jobs(&mut random), scenario.dead_letters(&mut random));
         let env = Environment {
             now: 0,
             scenario,
@@ -75,7 +107,9 @@ impl JobWorld {
 
     pub(crate) fn run(&mut self) -> Checked {
         self.start_processes();
-        while !self.env.table.rows.is_empty() {
+        let (trouble, is_undisturbed) = (self.env.scenario.trouble, self.operations.len() == 1);
+        // The large tenant's backlog, which has the lowest ids, need not finish.
+        while self.env.table.rows.values().next_back().is_some_and(|row| !tenants::is_large(row)) {
             let Self { env, processes, operations, .. } = self;
             let wakeups = processes.iter_mut().enumerate();
             let wakeup =
@@ -101,7 +135,7 @@ impl JobWorld {
                 }
             }
         }
-        Ok(())
+        trouble.filter(|_| is_undisturbed).map_or(Ok(()), |trouble| self.env.calls.tenant.ended(trouble))
     }
 
     fn operate(&mut self, operation: Operation) {
@@ -126,6 +160,18 @@ impl JobWorld {
             let has_near =
                 processes.iter().filter(is_running).any(|other| other.transaction_time == ROUND_TRIP);
             processes.push(Process::new(env, if has_near { env.scenario.distance } else { 0 }));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_tenants_pass_a_hundred_thousand_jobs() {
+        for (seed, trouble) in (0..).zip(Trouble::ALL) {
+            assert_eq!(JobWorld::beside_backlog(seed, trouble, 100_000, false).run(), Ok(()), "{trouble:?}");
         }
     }
 }

@@ -161,6 +161,7 @@ impl Database {
         ShareRows {
             candidates: rows.into_iter().map(|position| Candidate { position, bytes: 0 }).collect(),
             is_busy,
+            ..ShareRows::default()
         }
     }
 

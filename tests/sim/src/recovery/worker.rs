@@ -43,7 +43,7 @@ fn tp(partition: u32) -> TopicPartition {
 fn row(key: &ShareKey, was_tried: bool) -> LeasedRow<'_> {
     let order_key = match key {
         ShareKey::Ordered(key) => Some(key.as_slice()),
-        ShareKey::Unordered(_) => None,
+        ShareKey::Unordered(_) | ShareKey::Tenant(_) => None,
     };
     LeasedRow { order_key, was_tried, was_parked: true, ..LeasedRow::default() }
 }
@@ -162,7 +162,7 @@ impl Worker {
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
         if report.applied > 0 {
             self.dispatcher.committed(report.applied, retries, report.handlers);
-            self.dispatcher.applied(Millis(env.now), None);
+            self.dispatcher.applied(Millis(env.now), LeasedRow::default(), report.handlers);
         } else if outcome == Outcome::Failed && request.messages.len() == 1 {
             let key = share_key(&env.scenario, request.messages[0]);
             self.dispatcher.failed(Millis(env.now), row(&key, retries > 0), outcome, &mut report);
@@ -182,6 +182,7 @@ impl Worker {
             step = match step {
                 LeaseStep::Scan(scan) => lease.scanned(scan, database.scan(scenario, *now, scan), Millis(0)),
                 LeaseStep::FindNewest => unreachable!("dead letters do not open the circuit breaker"),
+                LeaseStep::Admit(_) => unreachable!("no message has a tenant"),
                 LeaseStep::Find(shares) => lease
                     .found(shares.into_iter().map(|share| (database.share(scenario, *now, &share), share))),
                 LeaseStep::Lease(ids) => break ids,

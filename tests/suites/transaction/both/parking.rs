@@ -255,6 +255,7 @@ async fn keyless_messages_with_one_payload_each_get_a_dead_letter() {
 async fn park(database: &Database<Store>, reason: Reason, payload: &'static str) -> Option<i64> {
     let consumer = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
     let letter = waiting::NewRow {
+        tenant: None,
         failed_build: None,
         consumer,
         reason,

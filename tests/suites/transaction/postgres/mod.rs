@@ -57,6 +57,7 @@ mod sharing;
 mod snapshots;
 mod sql_submissions;
 mod sweeps;
+mod tenants;
 mod timeouts;
 mod timer_order;
 mod torture_batches;

@@ -549,6 +549,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
     let message = message_at("first", 0);
     let park = async |order_key| {
         let letter = NewRow {
+            tenant: None,
             failed_build: None,
             consumer: fixture.assigned.id,
             reason: Reason::Rejected,
@@ -645,4 +646,31 @@ async fn a_scan_skips_the_deleted_rows_of_a_key_once() {
     let read = fixture.reads(fixture.lease(&mut handstamp_tests::dispatcher(), &[])).await;
     // The scan reads each row, and then it, the share and the lease look up the first.
     assert!(read < 1_200 + 3 * 600 + 100, "{read}");
+}
+
+#[tokio::test]
+async fn a_job_costs_no_more_reads_among_a_thousand_times_the_tenants() {
+    let mut reads = Vec::new();
+    for tenants in [10, 10_000] {
+        let fixture = Fixture::new().await;
+        fixture
+            .execute(format!(
+                "UPDATE handstamp.consumers SET has_tenants = true;
+                 SELECT handstamp.submit('Credits', '0', key => CASE WHEN n % 7 = 0 THEN n::text END,
+                                         headers => jsonb_build_object('tenant', (n % {tenants})::text))
+                 FROM generate_series(1, 10000) AS n"
+            ))
+            .await;
+        let limits = handstamp_flow::waiting::TenantLimits { running: Some(3), rate_limit: None };
+        let mut search = handstamp_tests::dispatcher_with(Some(limits));
+        // The first lease scans the backlog.
+        fixture.lease_up_to(1, &mut search, &[]).await;
+        let leases = async {
+            for _ in 0..5 {
+                assert_eq!(fixture.lease_up_to(4, &mut search, &[]).await.0, 4);
+            }
+        };
+        reads.push(fixture.reads(leases).await);
+    }
+    assert!(reads.iter().all(|reads| *reads < 20 * 20), "{reads:?}");
 }

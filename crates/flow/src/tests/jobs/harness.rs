@@ -152,7 +152,7 @@ impl Worker<'_> {
             seen.insert(row.job.into(), *row);
             Candidate { position: DuePosition { micros: 0, id: row.job.into() }, bytes: 0 }
         });
-        ShareRows { candidates: candidates.collect(), is_busy: false }
+        ShareRows { candidates: candidates.collect(), ..ShareRows::default() }
     }
 
     fn lease(&mut self) {
@@ -168,6 +168,7 @@ impl Worker<'_> {
                 LeaseStep::FindNewest => {
                     lease.found_newest(self.due_keys(false).find(|key| *key != ShareKey::NONE))
                 }
+                LeaseStep::Admit(_) => unreachable!("no job has a tenant"),
                 LeaseStep::Find(shares) => {
                     lease.found(shares.into_iter().map(|share| (self.find(&share, &mut seen), share)))
                 }
@@ -213,7 +214,7 @@ impl Worker<'_> {
         if outcome == Outcome::Done {
             self.history.latencies.insert(row.job, self.now.0 - (self.workload.submitted)(row.job));
             self.dispatcher.committed(1, leased.was_tried.into(), Millis(0));
-            self.dispatcher.applied(self.now, leased.key_hash);
+            self.dispatcher.applied(self.now, leased, Millis(0));
         } else {
             self.dispatcher.failed(self.now, leased, outcome, &mut report);
         }

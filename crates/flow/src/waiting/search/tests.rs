@@ -53,6 +53,7 @@ impl Table {
         let is_due = |id: &i64| self.rows[id].due <= now;
         match key {
             ShareKey::Ordered(_) => ids.next().filter(is_due),
+            ShareKey::Tenant(_) => unreachable!("no row has a tenant"),
             ShareKey::Unordered(_) if is_reversed => ids.rfind(is_due),
             ShareKey::Unordered(_) => ids.find(is_due),
         }
@@ -65,6 +66,7 @@ impl Table {
         let keys = keys.into_iter().filter(|key| self.next(key, false, now).is_some());
         Page {
             keys: keys.map(|key| (DuePosition::default(), key.clone())).collect(),
+            tenant_keys: Vec::new(),
             rows: rows.len(),
             last: rows.last().map_or_else(DuePosition::default, |last| **last),
             now_micros: position(now, 0).micros,
@@ -246,7 +248,10 @@ fn the_keys_of_cancelled_jobs_are_dropped_in_bulk() {
     let mut leases = 0;
     while let Some(share) = search.shares(Millis(0), 1, 0, false).pop() {
         search.share_ended(Millis(0), share, ShareResult::Empty);
-        search.doubtful_keys().iter().for_each(|share| search.found_empty(share));
+        search
+            .doubtful_keys()
+            .into_iter()
+            .for_each(|share| search.checked(Millis(0), share, ShareResult::Empty));
         leases += 1;
     }
     assert!(leases < 100, "{leases}");

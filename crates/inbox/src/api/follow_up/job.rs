@@ -26,12 +26,20 @@ use handstamp_core::record::{Record, RecordBytes};
 /// ```
 ///
 /// The message has an `event_id` header and, with the feature `opentelemetry`, the trace context.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 #[must_use = "a job does nothing until it is passed to `submit` or a `Timer`"]
 pub struct Job {
     pub(super) consumer: String,
     /// Its contents, or the error of serializing them.
     pub(super) record: Result<Record, String>,
+    /// Whether its handler is known to lack the option `tenant`.
+    pub(super) ignores_tenant: bool,
+}
+
+impl PartialEq for Job {
+    fn eq(&self, other: &Self) -> bool {
+        self.consumer == other.consumer && self.record == other.record
+    }
 }
 
 impl Job {
@@ -48,7 +56,7 @@ impl Job {
                 "this handler reads its payload through another type than `Json<T>`; use `Job::untyped`"
             );
         }
-        Self::untyped(H::CONSUMER, payload)
+        Self { ignores_tenant: H::OPTIONS.tenant.is_none(), ..Self::untyped(H::CONSUMER, payload) }
     }
 
     /// Creates a job for a consumer whose handler this program cannot name. Nothing checks the payload's type.
@@ -56,7 +64,7 @@ impl Job {
         let record = Record::to("")
             .json(payload)
             .map_err(|error| format!("failed to serialize a job for `{consumer}`: {error}"));
-        Self { consumer: consumer.to_owned(), record }
+        Self { consumer: consumer.to_owned(), record, ignores_tenant: false }
     }
 
     /// Sets its id, which becomes its `event_id`. A handler with `key = job_id` applies it once, however often it is submitted.
@@ -68,12 +76,32 @@ impl Job {
         self
     }
 
-    /// Sets its key, such as an account or a tenant. Keys are served round-robin, so one key's backlog or failures delay no other.
+    /// Sets its key, such as an order or an account. Without a tenant, keys are served round-robin, so one key's backlog or
+    /// failures delay no other.
     ///
     /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
     /// parked. If the handler has `order = none`, the key only selects a round-robin share.
     pub fn key(mut self, key: impl JobKey) -> Self {
         self.record = self.record.map(|record| record.key(key.into_job_key()));
+        self
+    }
+
+    /// Sets its tenant, which is the header `tenant`. Tenants take turns, and a tenant orders nothing.
+    ///
+    /// Submitting the job fails if its handler lacks `tenant = header("tenant")`. A job that such a handler submits inherits the
+    /// tenant of its message.
+    pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
+        let refusal = || {
+            format!(
+                "the handler of `{}` has no tenants; add `tenant = header(\"tenant\")` to its attribute",
+                self.consumer
+            )
+        };
+        self.record = if self.ignores_tenant {
+            Err(refusal())
+        } else {
+            self.record.map(|record| record.tenant(tenant))
+        };
         self
     }
 
@@ -123,7 +151,7 @@ impl JobRef {
 
 #[doc(hidden)]
 impl From<Job> for FollowUp {
-    fn from(Job { consumer, record }: Job) -> Self {
+    fn from(Job { consumer, record, .. }: Job) -> Self {
         Self { recipient: Recipient::Consumer(consumer), record, timing: None }
     }
 }

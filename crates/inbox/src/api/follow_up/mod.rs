@@ -138,7 +138,7 @@ pub async fn submit_all(
     let (mut rows, mut ids) = (NewJobs::default(), Vec::with_capacity(jobs.len()));
     // No other transaction has a generated id.
     let chosen = jobs.iter().filter(|(job, _)| job.record.as_ref().is_ok_and(Record::has_event_id)).count();
-    for (Job { consumer, record }, derived_id) in jobs {
+    for (Job { consumer, record, .. }, derived_id) in jobs {
         let has_fresh_id = derived_id.is_none() && !record.as_ref().is_ok_and(Record::has_event_id);
         let event = Recipient::Consumer(consumer.clone())
             .event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
@@ -270,7 +270,7 @@ impl RecordedStep {
         match self {
             Self::Write(follow_up) => match *follow_up {
                 FollowUp { recipient: Recipient::Consumer(consumer), record, timing: None } => {
-                    Ok(Job { consumer, record })
+                    Ok(Job { consumer, record, ignores_tenant: false })
                 }
                 other => Err(Self::write(other)),
             },

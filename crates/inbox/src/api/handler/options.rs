@@ -1,7 +1,9 @@
 use std::time::Duration;
 
 use crate::transaction::Isolation;
+use handstamp_core::tenant::TenantSource;
 use handstamp_flow::start::First;
+use handstamp_flow::waiting::TenantLimits;
 use handstamp_flow::{FailurePolicy, Millis, OnFailure, OnUnknown, Order, RateLimit, STORE_BATCH};
 
 /// The default `batch` of handlers that write a whole batch at once.
@@ -36,6 +38,8 @@ pub struct Options {
     /// As the database stores it.
     pub schedule: Option<&'static str>,
     pub forward: &'static [&'static str],
+    pub tenant: Option<TenantSource>,
+    pub per_tenant: TenantLimits,
     /// Whether the key is `idempotency_key`.
     pub is_request: bool,
     pub upsert: bool,
@@ -146,6 +150,8 @@ impl Options {
             job_workers: None,
             schedule: None,
             forward: &[],
+            tenant: None,
+            per_tenant: TenantLimits::NONE,
             is_request: false,
             upsert: false,
             isolation: None,
@@ -344,6 +350,27 @@ impl Options {
     #[must_use]
     pub const fn forward(mut self, headers: &'static [&'static str]) -> Self {
         self.forward = headers;
+        self
+    }
+
+    /// Sets where a message has its tenant.
+    #[must_use]
+    pub const fn tenant(mut self, source: TenantSource) -> Self {
+        self.tenant = Some(source);
+        self
+    }
+
+    /// Limits how many of one tenant's messages all processes run at once.
+    #[must_use]
+    pub const fn tenant_running(mut self, messages: u32) -> Self {
+        self.per_tenant.running = Some(messages);
+        self
+    }
+
+    /// Like [`Self::rate_limit`], for each tenant.
+    #[must_use]
+    pub const fn tenant_rate_limit(mut self, calls: u32, period_ms: u64) -> Self {
+        self.per_tenant.rate_limit = self.rate_limit(calls, period_ms).rate_limit;
         self
     }
 

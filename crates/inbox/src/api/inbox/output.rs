@@ -18,6 +18,7 @@ use crate::transaction::role::Role;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{KAFKA, NewEvent, Record};
+use handstamp_core::tenant::TENANT;
 
 impl<DB: Store> Inbox<DB> {
     /// Publishes an event if and only if the transaction commits. Returns the event's id.
@@ -181,6 +182,8 @@ impl<DB: Store> Inbox<DB> {
             self.caller = CallerHash::of(message);
         }
         self.forwarded.clear();
+        let tenant = spec.tenant(message, submitted_at.is_some()).ok().flatten();
+        self.forwarded.extend(tenant.map(|tenant| (TENANT, tenant)));
         for &name in spec.options.forward {
             for value in message.headers().get_all(name).flatten() {
                 let header = (name, value.to_vec());

@@ -27,7 +27,7 @@ use super::context::{CallPhase, MadeCall};
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
-use super::{Batch, BatchDone, BatchFailure, BatchRow, Origin, Task, slot};
+use super::{Batch, BatchDone, BatchFailure, BatchRow, Origin, RateGate, Task, rate_gate, slot};
 use crate::api::Store;
 use crate::api::effects::Call;
 use crate::api::spec::Input;
@@ -83,12 +83,16 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
     if !checked.is_due {
         return checked.ended;
     }
-    let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), .. } =
+    let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), tenant, .. } =
         DecodedMessage::of(&handler.spec, message, batch)
     else {
         return checked.ended;
     };
-    match call_batch.call(&key, stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
+    match call_batch
+        .call(&key, stored, tenant.unwrap_or_default(), cancel.as_mut())
+        .await
+        .map_err(BatchFailure::elsewhere)?
+    {
         CallOutcome::Made { lease, effects, is_repeat } => {
             let result = call_batch.write_effects(&key, lease, effects, cancel).await;
             if let Some(supervisor) = handler.supervisor.get() {
@@ -147,6 +151,7 @@ impl<DB: Store> CallBatch<'_, DB> {
         &self,
         key: &Key,
         stored_key: Vec<u8>,
+        tenant: Option<Vec<u8>>,
         cancel: Cancel<'_>,
     ) -> Result<CallOutcome<DB::Effects>, Failure> {
         let Self { handler, connections, message, batch, duration, is_cancelled } = *self;
@@ -165,14 +170,14 @@ impl<DB: Store> CallBatch<'_, DB> {
             key: stored_key,
             idempotency_key: format!("{}:{key}", handler.spec.consumer),
             row: batch.letter(),
+            tenant: tenant
+                .zip(handler.spec.options.per_tenant.rate_limit)
+                .filter(|_| RateGate::is_enforced()),
             units: BatchUnits::of(&handler.spec, batch, &[message]).locks,
             is_cancelled: Arc::clone(is_cancelled),
             ..CallLeaseRequest::default()
         });
-        let taken = match handler.enforced_gate() {
-            Some(gate) => gate.take(|| self.begin(&terms, &request)).await,
-            None => self.begin(&terms, &request).await,
-        };
+        let taken = rate_gate::take_permits(handler.enforced_gate(), || self.begin(&terms, &request)).await;
         batch.waiting().into_iter().flat_map(|waiting| &waiting.rows).for_each(BatchRow::leave_place);
         let Some(CallLeaseResult {
             idempotency_key,

@@ -169,7 +169,7 @@ impl<DB: Store> CallBatch<'_, DB> {
     ) -> Result<Option<CallLeaseResult>, Failure> {
         let limit = self.group_limit(CallStep::Begin {
             locks_units: request.units.slots != 0,
-            needs_permit: terms.rate_limit.is_some(),
+            needs_permit: terms.rate_limit.is_some() || request.tenant.is_some(),
         });
         let mut group = match self.handler.call_groups.begins.join(Arc::clone(request), limit).await {
             Joined::Done(result) => return Ok(result),

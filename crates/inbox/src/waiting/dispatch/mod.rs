@@ -8,10 +8,13 @@
 mod search;
 mod statements;
 mod successors;
+mod tenant_statements;
+mod tenants;
 
 use std::time::{Duration, Instant};
 
 use super::{WaitingRow, transitions};
+use crate::calls::rate_limits;
 use crate::db::{ConsumerId, Timed as _, floors};
 use crate::failure::Failure;
 use crate::transaction::{Connections, Transaction, TransactionStore};
@@ -34,7 +37,8 @@ pub async fn lease<DB: TransactionStore>(
     request: LeaseRequest,
 ) -> Result<Vec<Vec<WaitingRow>>, Failure> {
     let LeaseRequest { consumer, follows_versions, duration } = request;
-    let now = steps.began();
+    let (now, limits) = (steps.began(), steps.tenant_limits());
+    let by_tenant = limits.is_some();
     let mut transaction = Transaction::begin_search(connections).await?;
     let connection = transaction.connection();
     let leased = async {
@@ -47,14 +51,16 @@ pub async fn lease<DB: TransactionStore>(
         let ids = loop {
             step = match step {
                 LeaseStep::Scan(scan) => {
-                    let page = search::scan::<DB>(connection, consumer, scan, floor).await?;
+                    let page = search::scan::<DB>(connection, consumer, scan, floor, by_tenant).await?;
                     steps.scanned(scan, page, started.elapsed().into())
                 }
-                LeaseStep::FindNewest => {
-                    steps.found_newest(search::newest_key::<DB>(connection, consumer, floor).await?)
-                }
+                LeaseStep::FindNewest => steps
+                    .found_newest(search::newest_key::<DB>(connection, consumer, floor, by_tenant).await?),
+                LeaseStep::Admit(tenants) => steps.admitted(
+                    tenants::loads::<DB>(connection, consumer, &tenants, limits.unwrap_or_default()).await?,
+                ),
                 LeaseStep::Find(shares) => {
-                    let rows = search::shares::<DB>(connection, consumer, &shares, floor).await?;
+                    let rows = search::shares::<DB>(connection, consumer, &shares, floor, by_tenant).await?;
                     steps.found(rows.into_iter().zip(shares))
                 }
                 LeaseStep::Lease(ids) => break ids,
@@ -62,7 +68,8 @@ pub async fn lease<DB: TransactionStore>(
             };
         };
         let mut heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
-        steps.leased(heads.iter().map(WaitingRow::as_leased));
+        let reserved = steps.leased(heads.iter().map(WaitingRow::as_leased));
+        rate_limits::reserve::<DB>(connection, consumer, reserved).await?;
         heads.sort_by_cached_key(|head| ids.iter().position(|id| *id == head.id));
         successors::read::<DB>(connection, steps, heads, follows_versions, floor).await
     };

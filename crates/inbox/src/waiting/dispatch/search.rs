@@ -6,11 +6,13 @@ use super::statements::{
     FIRST_ROWS, FIRST_ROWS_ON_SQLITE, NEWEST, NEWEST_KEY, NEWEST_ON_SQLITE, OLDEST, OLDEST_ON_SQLITE,
     SCAN_RETRIES, SCAN_UNTRIED,
 };
+use super::tenant_statements::{SCAN_TENANT_RETRIES, SCAN_TENANT_UNTRIED};
+use super::tenants;
 use crate::compact::CollectTree as _;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Statement, expand, sql};
 use crate::transaction::TransactionStore;
 use crate::waiting::may_run::MAY_RUN;
-use handstamp_flow::waiting::{Candidate, DuePosition, KeyShare, Page, Scan, ShareKey, ShareRows};
+use handstamp_flow::waiting::{Candidate, DuePosition, KeyShare, Page, Scan, ShareKey, ShareRows, Tenant};
 
 /// A key of a page, or its summary.
 struct ScanRow {
@@ -18,6 +20,11 @@ struct ScanRow {
     position: DuePosition,
     total: i64,
     now_micros: i64,
+    tenant: Option<Tenant>,
+}
+
+fn tenant<DB: Dialect>(row: &Row<DB>, column: usize) -> sqlx::Result<Option<Tenant>> {
+    Ok(row.at::<Option<Vec<u8>>>(column)?.as_deref().map(Tenant::new))
 }
 
 impl FromRow for ScanRow {
@@ -28,6 +35,7 @@ impl FromRow for ScanRow {
             position: DuePosition { micros: row.at(2)?, id: row.at(3)? },
             total: row.at(4)?,
             now_micros: row.at(5)?,
+            tenant: tenant(row, 6)?,
         })
     }
 }
@@ -37,15 +45,28 @@ pub(super) async fn scan<DB: TransactionStore>(
     consumer: ConsumerId,
     Scan { is_retry, after, limit }: Scan,
     floor: i64,
+    by_tenant: bool,
 ) -> sqlx::Result<Page> {
-    let text = if is_retry { SCAN_RETRIES.text() } else { SCAN_UNTRIED.text() };
-    let statement = sql(text).bind(consumer.0).bind(after.micros).bind(after.id).bind(number(limit));
+    let template = match (by_tenant, is_retry) {
+        (false, false) => &SCAN_UNTRIED,
+        (false, true) => &SCAN_RETRIES,
+        (true, false) => &SCAN_TENANT_UNTRIED,
+        (true, true) => &SCAN_TENANT_RETRIES,
+    };
+    let statement =
+        sql(template.text()).bind(consumer.0).bind(after.micros).bind(after.id).bind(number(limit));
     let rows: Vec<ScanRow> = statement.bind(floor).fetch_all(connection).await?;
     let mut page = Page::default();
-    for ScanRow { key, position, total, now_micros } in rows {
-        match key {
-            Some(key) => page.keys.push((position, key)),
-            None => {
+    for ScanRow { key, position, total, now_micros, tenant } in rows {
+        match (key, tenant) {
+            (Some(key @ ShareKey::Ordered(_)), Some(tenant)) => {
+                page.tenant_keys.push((position, tenant, key));
+            }
+            (_, Some(tenant)) => {
+                page.tenant_keys.push((DuePosition { id: 0, ..position }, tenant, ShareKey::NONE));
+            }
+            (Some(key), None) => page.keys.push((position, key)),
+            (None, None) => {
                 page = Page { rows: usize::try_from(total).unwrap_or(0), last: position, now_micros, ..page }
             }
         }
@@ -59,13 +80,24 @@ pub(super) async fn shares<DB: TransactionStore>(
     consumer: ConsumerId,
     shares: &[KeyShare],
     floor: i64,
+    by_tenant: bool,
 ) -> sqlx::Result<Vec<ShareRows>> {
     let mut found: Vec<_> = shares.iter().map(|_| ShareRows::default()).collect();
     ordered::<DB>(connection, consumer, shares, floor, &mut found).await?;
+    for is_reversed in [false, true] {
+        let walks = shares.iter().zip(&mut found).filter_map(|(share, found)| {
+            found.tenant.take_if(|_| !by_tenant);
+            let is_wanted = share.key == ShareKey::NONE && share.is_reversed == is_reversed;
+            Some((share.tenant.as_ref().filter(|_| is_wanted)?, share, found))
+        });
+        tenants::walk::<DB>(connection, consumer, walks.collect(), floor).await?;
+    }
     let shape = |share: &KeyShare| (share.is_retry, share.is_reversed, share.limit);
     for wanted @ (is_retry, ..) in shares.iter().map(shape).collect_set() {
         let alike = shares.iter().zip(&mut found).filter_map(|(share, found)| match share.key {
-            ShareKey::Unordered(key) if shape(share) == wanted => Some((key, share, found)),
+            ShareKey::Unordered(key) if share.tenant.is_none() && shape(share) == wanted => {
+                Some((key, share, found))
+            }
             _ => None,
         });
         let mut alike: Vec<_> = alike.collect();
@@ -88,11 +120,18 @@ pub(super) async fn newest_key<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     floor: i64,
+    by_tenant: bool,
 ) -> sqlx::Result<Option<ShareKey>> {
-    let row: Option<(Option<Vec<u8>>, Option<i32>)> =
+    let row: Option<NewestRow> =
         sql(NEWEST_KEY.text()).bind(consumer.0).bind(floor).fetch_optional(connection).await?;
-    Ok(row.and_then(|(order_key, hash)| order_key.map(ShareKey::Ordered).or(hash.map(ShareKey::Unordered))))
+    Ok(row.and_then(|(order_key, hash, tenant)| {
+        let tenant = tenant.filter(|_| by_tenant).map(|name| ShareKey::Tenant(Tenant::new(&name)));
+        tenant.or(order_key.map(ShareKey::Ordered)).or(hash.map(ShareKey::Unordered))
+    }))
 }
+
+/// An order key, a key hash and a tenant.
+type NewestRow = (Option<Vec<u8>>, Option<i32>, Option<Vec<u8>>);
 
 struct FirstRow {
     order_key: Vec<u8>,
@@ -101,6 +140,7 @@ struct FirstRow {
     /// `None` unless it is due, and `false` if another worker is leasing its key.
     is_available: Option<bool>,
     is_taken: bool,
+    tenant: Option<Tenant>,
 }
 
 impl FromRow for FirstRow {
@@ -111,6 +151,7 @@ impl FromRow for FirstRow {
             is_retry: row.at(3)?,
             is_taken: row.at(4)?,
             is_available: row.at(5)?,
+            tenant: tenant(row, 6)?,
         })
     }
 }
@@ -124,7 +165,7 @@ async fn ordered<DB: TransactionStore>(
 ) -> sqlx::Result<()> {
     let keys = shares.iter().enumerate().filter_map(|(index, share)| match &share.key {
         ShareKey::Ordered(key) => Some((index, key)),
-        ShareKey::Unordered(_) => None,
+        ShareKey::Unordered(_) | ShareKey::Tenant(_) => None,
     });
     let keys: Vec<_> = keys.collect();
     if keys.is_empty() {
@@ -140,6 +181,7 @@ async fn ordered<DB: TransactionStore>(
     let rows: HashMap<_, _> = rows.iter().map(|row| (&row.order_key, row)).collect();
     for (index, row) in keys.into_iter().filter_map(|(index, key)| Some((index, rows.get(key)?))) {
         let is_own = row.is_retry == shares[index].is_retry;
+        found[index].tenant.clone_from(&row.tenant);
         found[index].is_busy = row.is_taken || (is_own && row.is_available.is_some());
         found[index].candidates.extend((is_own && row.is_available == Some(true)).then_some(row.candidate));
     }
@@ -184,6 +226,6 @@ async fn unordered<DB: TransactionStore>(
     Ok(())
 }
 
-fn number(count: usize) -> i64 {
+pub(super) fn number(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

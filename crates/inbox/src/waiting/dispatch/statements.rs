@@ -17,27 +17,27 @@ const SCAN: &str = "
     ), keys AS MATERIALIZED (
         SELECT order_key, turn, min(replay_at) AS replay_at FROM page GROUP BY order_key, turn
     )
-    SELECT order_key, turn, {micros replay_at} AS micros, 0::int8 AS id, 0::int8 AS total, 0::int8 AS now_micros
+    SELECT order_key, turn, {micros replay_at} AS micros, 0::int8 AS id, 0::int8 AS total, 0::int8 AS now_micros, NULL::bytea
     FROM keys k WHERE order_key IS NULL OR (
         SELECT {is_due} OR {is_taken} FROM handstamp.dead_letters d
         WHERE d.id = {first_of_key k.order_key, :floor})
     UNION ALL
     SELECT NULL, NULL, coalesce({micros max(replay_at)}, 0),
            (SELECT coalesce(max(id), 0) FROM page WHERE replay_at = (SELECT max(replay_at) FROM page)),
-           count(*), {micros {now}}
+           count(*), {micros {now}}, NULL
     FROM page";
-pub(super) static SCAN_RETRIES: Template =
-    Template::new(SCAN, &[MAY_RUN, &[("index", "dead_letters_due"), ("is_listed", "{is_retry}")]]);
-pub(super) static SCAN_UNTRIED: Template = Template::new(
-    SCAN,
-    &[MAY_RUN, &[("index", "dead_letters_keyed"), ("is_listed", "{is_untried_with_key}")]],
-);
+pub(super) const RETRIES: &[Fragments] =
+    &[MAY_RUN, &[("index", "dead_letters_due"), ("is_listed", "{is_retry}")]];
+pub(super) const UNTRIED: &[Fragments] =
+    &[MAY_RUN, &[("index", "dead_letters_keyed"), ("is_listed", "{is_untried_with_key}")]];
+pub(super) static SCAN_RETRIES: Template = Template::new(SCAN, RETRIES);
+pub(super) static SCAN_UNTRIED: Template = Template::new(SCAN, UNTRIED);
 
 /// Selects the key of the newest untried row that may run, among the last thousand that have a key.
 pub(super) static NEWEST_KEY: Template = Template::new(
     "-- :consumer, :floor
-     SELECT order_key, turn FROM (
-         SELECT d.id, d.replay_at, d.order_key, d.turn FROM handstamp.dead_letters d {indexed dead_letters_keyed}
+     SELECT order_key, turn, CASE WHEN turn < -1 THEN tenant END FROM (
+         SELECT d.id, d.replay_at, d.order_key, d.turn, d.tenant FROM handstamp.dead_letters d {indexed dead_letters_keyed}
          WHERE d.consumer = :consumer AND {is_due} AND {is_untried_with_key}
          ORDER BY d.replay_at DESC, d.id DESC LIMIT 1000) AS k
      WHERE order_key IS NULL OR id = {first_of_key k.order_key, :floor} ORDER BY replay_at DESC, id DESC LIMIT 1",
@@ -50,7 +50,8 @@ pub(super) static FIRST_ROWS: Template = Template::new(
     "-- :consumer, :keys, :floor
      SELECT d.order_key, d.id, coalesce(length(d.payload), 0)::int8, {is_retry}, {is_taken},
             CASE WHEN {is_due} THEN CASE WHEN d.source = 'apply'
-                THEN pg_try_advisory_xact_lock(hashtextextended(encode(d.order_key, 'hex'), d.consumer)) ELSE true END END
+                THEN pg_try_advisory_xact_lock(hashtextextended(encode(d.order_key, 'hex'), d.consumer)) ELSE true END END,
+            CASE WHEN d.turn < -1 THEN d.tenant END
      FROM handstamp.dead_letters d
      WHERE d.id = ANY (ARRAY(SELECT {first_of_key k.order_key, :floor}
                              FROM (SELECT decode(unnest(:keys::text[]), 'hex') AS order_key) AS k))",
@@ -58,7 +59,8 @@ pub(super) static FIRST_ROWS: Template = Template::new(
 );
 pub(super) static FIRST_ROWS_ON_SQLITE: Template = Template::new(
     "-- :consumer, :keys, :floor
-     SELECT d.order_key, d.id, coalesce(length(d.payload), 0)::int8, {is_retry}, {is_taken}, CASE WHEN {is_due} THEN true END
+     SELECT d.order_key, d.id, coalesce(length(d.payload), 0)::int8, {is_retry}, {is_taken}, CASE WHEN {is_due} THEN true END,
+            CASE WHEN d.turn < -1 THEN d.tenant END
      FROM handstamp.dead_letters d
      WHERE d.id IN (SELECT {first_of_key k.order_key, :floor}
                     FROM (SELECT unhex(value) AS order_key FROM json_each(:keys)) AS k)",
@@ -122,12 +124,19 @@ pub(super) static NEXT_VERSIONS_ON_SQLITE: Template = Template::new(BEHIND_ON_SQ
 #[cfg(all(feature = "postgres", feature = "sqlite"))]
 #[test]
 fn statements_match_their_snapshots() {
+    use super::tenant_statements::{
+        SCAN_TENANT_RETRIES, SCAN_TENANT_UNTRIED, TENANT_LOADS, TENANT_LOADS_ON_SQLITE, WALK, WALK_ON_SQLITE,
+    };
     use crate::db::assert_snapshot;
     use crate::waiting::transitions::{LEASE, RUNNABLE_ON_SQLITE};
 
     let all = [
         ("SCAN_RETRIES", &SCAN_RETRIES, &SCAN_RETRIES),
         ("SCAN_UNTRIED", &SCAN_UNTRIED, &SCAN_UNTRIED),
+        ("SCAN_TENANT_RETRIES", &SCAN_TENANT_RETRIES, &SCAN_TENANT_RETRIES),
+        ("SCAN_TENANT_UNTRIED", &SCAN_TENANT_UNTRIED, &SCAN_TENANT_UNTRIED),
+        ("TENANT_LOADS", &TENANT_LOADS, &TENANT_LOADS_ON_SQLITE),
+        ("WALK", &WALK, &WALK_ON_SQLITE),
         ("NEWEST_KEY", &NEWEST_KEY, &NEWEST_KEY),
         ("FIRST_ROWS", &FIRST_ROWS, &FIRST_ROWS_ON_SQLITE),
         ("OLDEST", &OLDEST, &OLDEST_ON_SQLITE),

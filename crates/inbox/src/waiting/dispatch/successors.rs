@@ -63,8 +63,10 @@ pub(super) async fn read<DB: TransactionStore>(
                 next.state == WaitingState::Early
                     && runs[index].last().and_then(version) == version(&next).map(|next| next - 1)
             };
-            // A chain ends at its first row that cannot run.
-            if can_run {
+            // A chain ends at its first row that cannot run, or that needs another tenant's turn.
+            let is_own = steps.tenant_limits().is_none()
+                || next.as_leased().tenant == runs[index][0].as_leased().tenant;
+            if can_run && is_own {
                 runs[index].push(next);
                 chains.insert(chain, index);
             }

@@ -16,9 +16,9 @@ pub(crate) async fn insert<DB: TransactionStore>(
         INSERT INTO handstamp.dead_letters
             (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
              payload_digest, event_key, message_key, payload, headers, timestamp_ms,
-             order_key, entity, version, replay_at, message_id, retrying_since, unit, turn, failed_build)
+             order_key, entity, version, replay_at, message_id, retrying_since, unit, turn, failed_build, tenant)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
-                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END, $23, $24, $25)
+                {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END, $23, $24, $25, $26)
         ON CONFLICT DO NOTHING RETURNING id"#)
     .bind(row.consumer.0)
     .bind(row.reason.as_str())
@@ -45,6 +45,7 @@ pub(crate) async fn insert<DB: TransactionStore>(
     .bind(row.unit)
     .bind(row.key_hash())
     .bind(row.failed_build.map(|build| build.0))
+    .bind(row.tenant)
     .fetch_all(connection)
     .await?;
     Ok(written.first().copied())

@@ -17,9 +17,10 @@ pub(crate) async fn store_all<DB: Dialect>(
     let ids: Vec<i64> = sql(
         r#"INSERT INTO handstamp.dead_letters
                (consumer, reason, error, attempts, replay_at, topic, source, cluster, topic_id, partition, "offset",
-                payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id, unit, turn)
+                payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id, unit, turn,
+                tenant)
            SELECT $1, 'stored', '', 0, now(), $2, $3, *
-           FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)
+           FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18)
            ON CONFLICT DO NOTHING RETURNING id"#,
     )
     .bind(first.consumer.0)
@@ -39,6 +40,7 @@ pub(crate) async fn store_all<DB: Dialect>(
     .bind_list(column(rows, |row| row.message.id().map(str::as_bytes)))
     .bind_list(column(rows, |row| row.unit))
     .bind_list(column(rows, NewRow::key_hash))
+    .bind_list(column(rows, |row| row.tenant))
     .fetch_all(&mut *connection)
     .await?;
     if ids.len() == rows.len() {

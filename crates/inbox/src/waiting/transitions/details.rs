@@ -13,7 +13,7 @@ pub(crate) const ADOPT_TOPIC_ID: &str = "
 pub(super) const ERASE: Fragments = &[(
     "erase",
     "erased_at = {now}, payload = NULL, headers = {bytes }, message_key = NULL, message_id = NULL, turn = NULL,
-     timer_name = NULL, error = 'erased', replay_error = NULL, relay_error = NULL",
+     tenant = NULL, timer_name = NULL, error = 'erased', replay_error = NULL, relay_error = NULL",
 )];
 
 /// Clears the closed rows among `ids` in an open transaction, and returns those that it changed.

@@ -238,6 +238,8 @@ async fn submit<DB: TransactionStore>(
         sequence: None,
         position: None,
         source: DIRECT_SOURCE,
+        // The worker that leases it assigns its tenant, if its handler has the option.
+        tenant: None,
         unit: NO_UNIT,
         retry_in: None,
         failed_build: None,

@@ -11,7 +11,7 @@ use crate::db::{ConsumerId, Fragments, Syntax, Template, Timed as _, seconds, sq
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::may_run::MAY_RUN;
-use crate::waiting::{ROW, WaitingRow};
+use crate::waiting::{ROW, WaitingRow, tenants};
 
 const FIRST: Fragments = &[("first_id", "{first_of_key d.order_key, :floor}")];
 
@@ -106,6 +106,30 @@ pub async fn reschedule<DB: TransactionStore>(
     .execute(transaction.connection())
     .timed::<DB>("leasing held messages")
     .await?;
+    transaction.commit().await
+}
+
+/// Gives leased rows back untried, each to wait for the turn of its tenant. Updates `rows` to match.
+pub async fn assign_tenants<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    rows: &mut [(WaitingRow, Vec<u8>)],
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    rows.sort_unstable_by_key(|(row, _)| row.id);
+    for (row, tenant) in rows {
+        (row.key_hash, row.tenant) = (Some(tenants::turn(tenant)), Some(tenant.clone()));
+        sql("
+            UPDATE handstamp.dead_letters SET tenant = $2, turn = $3, taken = $4, replay_at = {now}
+            WHERE id = $1 AND (replay_at IS NOT NULL AND taken > 0) IS TRUE")
+        .persistent(false)
+        .bind(row.id)
+        .bind(&*tenant)
+        .bind(row.key_hash)
+        .bind(row.crashes.cast_signed())
+        .execute(transaction.connection())
+        .timed::<DB>("assigning tenants")
+        .await?;
+    }
     transaction.commit().await
 }
 

@@ -4,3 +4,4 @@ mod model;
 mod round_robin;
 mod service;
 mod slow_retries;
+mod tenants;
