@@ -70,6 +70,7 @@ use proc_macro::TokenStream;
 #[doc = "[retention]: ../handstamp/docs/retention/index.html"]
 #[doc = "[schedules]: ../handstamp/docs/schedules/index.html"]
 #[doc = "[services#wrap-each-handler-call]: ../handstamp/docs/services/index.html#wrap-each-handler-call"]
+#[doc = "[tenants]: ../handstamp/docs/tenants/index.html"]
 #[doc = "[timers]: ../handstamp/docs/timers/index.html"]
 #[doc = "[upgrading]: ../handstamp/docs/upgrading/index.html"]
 #[doc = "[versions]: ../handstamp/docs/versions/index.html"]

@@ -383,17 +383,19 @@ fn check_tenant(options: &Options, errors: &mut Errors) {
     if options.schedule.is_present() {
         let message = "the job of a `schedule` has no tenant; remove `tenant`, and set `Job::tenant` on the jobs that it submits";
         tenant.reject(message, errors);
-    } else if key.value.as_ref().is_some_and(Key::is_job_id) {
-        if tenant.value.as_ref().is_some_and(|source| !source.is_job_header()) {
-            let message = "a job carries its tenant in a header; write `tenant = header(\"tenant\")`, and submit it with \
-                           `Job::tenant`";
-            tenant.reject(message, errors);
-        }
-        if on_collision.is(&Off) || on_collision.is(&Keyword::Skip) {
-            let message = "a job would be ignored if another tenant had used its id; remove `on_collision`, and list the \
-                           members that vary in `volatile`";
-            on_collision.reject(message, errors);
-        }
+    } else if key.value.as_ref().is_some_and(Key::is_job_id)
+        && tenant.value.as_ref().is_some_and(|source| !source.is_job_header())
+    {
+        let message = "a job carries its tenant in a header; write `tenant = header(\"tenant\")`, and submit it with \
+                       `Job::tenant`";
+        tenant.reject(message, errors);
+    }
+    if key.value.as_ref().is_some_and(|key| key.is_event_id() || key.is_job_id())
+        && (on_collision.is(&Off) || on_collision.is(&Keyword::Skip))
+    {
+        let message = "a message would be ignored if another tenant had used its id; remove `on_collision`, and list the \
+                       members that vary in `volatile`";
+        on_collision.reject(message, errors);
     }
 }
 
@@ -481,7 +483,8 @@ mod tests {
             (r#"tenant = json("/t"), format = protobuf"#, "cannot read JSON"),
             (r#"tenant = json("/t"), key = job_id"#, "`Job::tenant`"),
             (r#"tenant = json("/t"), forward = ["tenant"]"#, "remove it from `forward`"),
-            (r#"tenant = header("tenant"), key = job_id, on_collision = skip"#, "another tenant"),
+            (r#"tenant = header("tenant"), key = header("event_id"), on_collision = skip"#, "another tenant"),
+            (r#"tenant = header("tenant"), key = job_id, on_collision = off"#, "another tenant"),
             (r#"tenant = header("tenant"), schedule = every("1 h")"#, "has no tenant"),
             (r#"rate_limit = "5 per second per key", effect = lease("1 min"), check = f"#, "`per_tenant("),
         ] {

@@ -47,6 +47,7 @@ pub use self::handler::rate_limit::{RateDecision, RateLimit, TenantPermits};
 pub use self::handler::retry::{RetryPolicy, ends_attempts, outage_delay, serialization_delay};
 pub use self::handler::retry_schedule::RetrySchedule;
 pub use self::handler::shutdown::ShutdownPhase;
+pub use self::handler::slowdown::GAP as SLOWDOWN_GAP;
 pub use self::handler::unrecorded::{CallEnd, UnrecordedCalls};
 pub use self::handler::writer_gap::WriterGap;
 pub use self::hold::{HoldRule, Prospect, SourceOrder};

@@ -318,7 +318,7 @@ CREATE INDEX dead_letters_timer ON handstamp.dead_letters
 CREATE INDEX dead_letters_turns ON handstamp.dead_letters
     (consumer, (attempts > 0 OR replays > 0),
      (CASE WHEN attempts > 0 OR replays > 0 THEN COALESCE(turn, partition, unit, '-1'::integer) ELSE COALESCE(turn, '-1'::integer) END), replay_at, id)
-    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND order_key IS NULL;
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (order_key IS NULL OR turn < '-1'::integer);
 
 -- `expiry::sweep` finds closed rows whose contents have expired.
 CREATE INDEX dead_letters_unerased ON handstamp.dead_letters
@@ -1122,8 +1122,8 @@ BEGIN
         FOR result IN SELECT DISTINCT unnest(outcomes) LOOP
             UPDATE handstamp.dead_letters
             SET closed_at = now(), outcome = result, replay_at = NULL, erased_at = now(), payload = NULL, headers = '',
-                message_key = NULL, message_id = NULL, turn = NULL, timer_name = NULL, error = 'erased', replay_error = NULL,
-                relay_error = NULL
+                message_key = NULL, message_id = NULL, turn = NULL, tenant = NULL, timer_name = NULL, error = 'erased',
+                replay_error = NULL, relay_error = NULL
             WHERE id = ANY (ARRAY(SELECT letter FROM unnest(letters, outcomes) AS given (letter, its) WHERE its = result))
               AND (closed_at IS NULL AND (failure_job IS NULL OR replay_at IS NOT NULL)) IS TRUE;
             GET DIAGNOSTICS changed = ROW_COUNT;
@@ -2714,6 +2714,9 @@ DECLARE
     encoded pg_catalog.bytea := coalesce(handstamp.encode_headers(headers), '');
     target pg_catalog.int2;
     is_ordered boolean;
+    has_tenants boolean;
+    tenant pg_catalog.bytea;
+    tenant_hash pg_catalog.int4;
     order_key pg_catalog.bytea;
     key_hash pg_catalog.int4;
     event_key pg_catalog.bytea;
@@ -2730,7 +2733,7 @@ BEGIN
     ELSIF length(payload) + coalesce(length(id_bytes), 36) + coalesce(length(key_bytes), 0) + length(encoded) > 1048000 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'a job''s payload, id, key and headers must total at most 1048000 bytes';
     END IF;
-    SELECT c.id, c.orders_jobs, c.key_definition INTO target, is_ordered, definition
+    SELECT c.id, c.orders_jobs, c.has_tenants, c.key_definition INTO target, is_ordered, has_tenants, definition
     FROM handstamp.consumers c WHERE c.name = consumer_name;
     IF NOT FOUND THEN
         RAISE undefined_object USING MESSAGE = format(
@@ -2741,6 +2744,10 @@ BEGIN
         order_key := substr(sha256(E'apply\\000'::bytea || nullif(key_bytes, '')), 1, 16);
     ELSE
         key_hash := ('x' || encode(sha256(key_bytes), 'hex'))::bit(32)::int4 & 2147483647;
+    END IF;
+    IF has_tenants THEN
+        tenant := convert_to(nullif(headers ->> 'tenant', ''), 'UTF8');
+        tenant_hash := ('x' || encode(sha256(tenant), 'hex'))::bit(32)::int4 & 2147483647;
     END IF;
 
     -- As `timers::set`.
@@ -2757,7 +2764,7 @@ BEGIN
         INSERT INTO handstamp.timers
             (id, due_ms, consumer, publisher, destination, topic, event_id, message_key, payload, headers, turn)
         VALUES (overlay(handstamp.uuid_at(clock_us / 1000) PLACING lpad(to_hex(clock_us % 1000), 3, '0') FROM 16),
-                due_ms, target, 0, '', '', id, key_bytes, payload, encoded, coalesce(1 + key_hash % 63, 0));
+                due_ms, target, 0, '', '', id, key_bytes, payload, encoded, coalesce(1 + coalesce(tenant_hash, key_hash) % 63, 0));
         RETURN id;
     END IF;
 
@@ -2765,6 +2772,8 @@ BEGIN
         id := handstamp.uuid_at((date_part('epoch', clock_timestamp()) * 1000)::int8);
         id_bytes := convert_to(id, 'UTF8');
     END IF;
+    -- As `tenants::turn`.
+    key_hash := coalesce(-2 - tenant_hash / 2, key_hash);
     -- As `NewJob::new`.
     event_key := E'\\002'::bytea || id_bytes;
     IF length(id_bytes) > 64 THEN
@@ -2790,9 +2799,9 @@ BEGIN
         END IF;
         INSERT INTO handstamp.dead_letters
             (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
-             message_key, order_key, turn)
+             message_key, order_key, turn, tenant)
         VALUES (target, 'apply', digest, event_key, payload, encoded, 0, -1, 'stored', '', statement_timestamp(),
-                key_bytes, order_key, key_hash)
+                key_bytes, order_key, key_hash, tenant)
         ON CONFLICT DO NOTHING;
         IF FOUND THEN RETURN id; END IF;
         -- A collision may hold the id's digest.

@@ -294,7 +294,7 @@ CREATE INDEX handstamp_dead_letters_timer ON handstamp_dead_letters (consumer, t
 CREATE INDEX handstamp_dead_letters_turns ON handstamp_dead_letters (
     consumer, (attempts > 0 OR replays > 0),
     (CASE WHEN attempts > 0 OR replays > 0 THEN coalesce(turn, partition, unit, -1) ELSE coalesce(turn, -1) END), replay_at, id)
-    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND order_key IS NULL;
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (order_key IS NULL OR turn < -1);
 
 -- `expiry::sweep` finds closed rows whose contents have expired.
 CREATE INDEX handstamp_dead_letters_unerased ON handstamp_dead_letters (consumer, closed_at)

@@ -134,8 +134,6 @@ pub struct Violation {
 #[serde(rename_all = "snake_case")]
 pub enum Invariant {
     NoneLost,
-    /// A tenant stays within its limits, and reaches them.
-    WithinLimits,
     NoneTwice,
     /// Neither Kafka's offset nor the progress row ever passes an unprocessed record.
     OffsetsBehind,
@@ -170,6 +168,8 @@ pub enum Invariant {
     UnrecordedBounded,
     /// After the stop signal, no batch of jobs starts, and a waiting one makes no external call.
     NoCallAfterStop,
+    /// A tenant stays within its limits, and reaches them.
+    WithinLimits,
     /// No state machine panics or fails one of its debug assertions.
     Assertion,
 }

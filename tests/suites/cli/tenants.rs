@@ -57,7 +57,7 @@ on_both! {
         assert_eq!(cli.json(["timers", "cancel", "--tenant=<b>", "--yes", "--json"]).await["count"], 3);
         assert_eq!(cli.json(["jobs", "cancel", "--consumer=charges", "--tenant=<b>", "--yes", "--json"]).await["jobs"], json!([1]));
         cli.run(["dlq", "drop", "charges", "--tenant=<b>2", "--yes"]).await.done();
-        assert_eq!(cli.json(["dlq", "erase", "charges", "--tenant=<b>2", "--yes", "--json"]).await["letters"], json!([]));
+        assert_eq!(cli.json(["dlq", "list", "--json"]).await[0]["id"], 2);
         cli.run(["dlq", "drop", "charges", "--tenant=<b>", "--yes"]).await.done();
         assert_eq!(cli.json(["dlq", "erase", "charges", "--tenant=<b>", "--yes", "--json"]).await["letters"], json!([1, 2]));
         assert_eq!(cli.json(["dlq", "list", "--tenant=<b>", "--all", "--json"]).await, json!([]));

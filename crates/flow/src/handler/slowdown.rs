@@ -6,7 +6,7 @@ use super::retry_schedule::MAX_DELAY;
 use crate::{Millis, OrderKey};
 
 /// The time between two tries of a slowed handler.
-const GAP: Millis = Millis(60_000);
+pub const GAP: Millis = Millis(60_000);
 /// How long a gap is still reported after its end, so that the next try does not interrupt an alert.
 const GRACE: Millis = Millis(5_000);
 

@@ -12,7 +12,7 @@ pub struct Fingerprint {
     pub stable: Option<i64>,
     /// The hash without only the volatile members, which 0.1.7 stored as the stable hash of a `CloudEvent`.
     pub declared: Option<i64>,
-    /// The hash of the message key, if there is one and the event key does not contain it.
+    /// The hash of the message key, if there is one and the event key does not contain it. Otherwise that of the tenant.
     pub message_key: Option<i32>,
 }
 

@@ -20,6 +20,8 @@ const MAX_RETRIES: usize = 64;
 const RETRY_DELAY: Millis = Millis(1_000);
 /// How many ready messages keep a worker busy while the next ones are leased.
 const READY_PER_WORKER: usize = 8;
+/// A tenant whose last transaction took less than this may take every worker, and have messages ready besides.
+const QUICK: Millis = Millis(1_000);
 
 /// The options of a consumer that only its waiting messages use.
 #[derive(Clone, Copy, Debug, Default)]
@@ -162,6 +164,11 @@ impl Dispatcher {
         }
     }
 
+    /// Returns the tenants that their failures have slowed since the last call. Ask after [`Self::next_lease`].
+    pub fn take_slowed_tenants(&mut self) -> Vec<Tenant> {
+        std::mem::take(&mut self.search.tenants.slowed)
+    }
+
     /// Makes the next lease scan, because rows may have become due.
     pub fn expect_more(&mut self) {
         self.search.expect_more();
@@ -299,7 +306,8 @@ impl Dispatcher {
         self.limits.retries.applied(now);
         self.failed_tenants.clear();
         self.events.push(WaitingEvent::Applied(row.key_hash));
-        self.tell_tenant(row, TenantEvent::Applied { took });
+        // A provider can begin to hang at any time.
+        self.tell_tenant(row, TenantEvent::Applied { is_quick: took < QUICK && !self.options.is_external });
     }
 
     /// Reports that the handler applied a message from a broker, so its dependencies work.

@@ -67,6 +67,10 @@ impl TenantFailures {
         })
     }
 
+    pub(super) fn is_slowed(&self) -> bool {
+        self.outage.is_some() || self.slowdown.next_try().is_some()
+    }
+
     pub(super) fn is_recent(&self, now: Millis) -> bool {
         now < self.forgotten_at
     }

@@ -11,8 +11,6 @@ use super::tenant_failures::TenantFailures;
 use super::{DuePosition, ShareKey};
 use crate::{Millis, RateLimit};
 
-/// A tenant whose last message took less than this soon frees any worker that it takes.
-const QUICK: Millis = Millis(1_000);
 /// How long a tenant without room waits, unless a message of this process ends. Another process may have had the room.
 pub(super) const FULL_DELAY: Millis = Millis(1_000);
 /// The most order keys that scans queue for one tenant. The walk finds the rest.
@@ -53,7 +51,7 @@ pub(super) enum TenantEvent {
     Acquired,
     Released,
     Applied {
-        took: Millis,
+        is_quick: bool,
     },
     /// Its call failed in a way that an outage could explain.
     Failed {
@@ -81,6 +79,7 @@ pub(super) struct TenantState {
     asleep_until: [Option<Millis>; 2],
     pub(super) full_until: Millis,
     pub(super) next_permit: Millis,
+    /// Whether it will probably soon free any worker that it takes.
     pub(super) is_quick: bool,
     /// Whether its retries go before its untried messages, when its limits have no room for both.
     pub(super) prefers_retries: bool,
@@ -105,6 +104,8 @@ pub(super) struct Tenants {
     /// The tenants that wait for any message to end.
     crowded: BTreeSet<Tenant>,
     next_prune: Millis,
+    /// The tenants that have been slowed since the driver last asked.
+    pub(super) slowed: Vec<Tenant>,
 }
 
 impl Tenants {
@@ -149,11 +150,12 @@ impl Tenants {
     /// Returns the other tenants whose next turn the event has changed.
     pub(super) fn record(&mut self, now: Millis, tenant: &Tenant, event: TenantEvent) -> BTreeSet<Tenant> {
         let state = self.state(tenant);
+        let was_slowed = state.failures.is_slowed();
         match event {
             TenantEvent::Acquired => *self.in_flight.entry(tenant.clone()).or_default() += 1,
             TenantEvent::Released => return self.released(tenant),
-            TenantEvent::Applied { took } => {
-                (state.is_quick, state.failures) = (took < QUICK, TenantFailures::default());
+            TenantEvent::Applied { is_quick } => {
+                (state.is_quick, state.failures) = (is_quick, TenantFailures::default());
             }
             TenantEvent::Failed { id, was_retry } => {
                 state.is_quick = false;
@@ -169,6 +171,9 @@ impl Tenants {
                     keys.add(key, DuePosition::default());
                 }
             }
+        }
+        if !was_slowed && self.state(tenant).failures.is_slowed() {
+            self.slowed.push(tenant.clone());
         }
         BTreeSet::new()
     }

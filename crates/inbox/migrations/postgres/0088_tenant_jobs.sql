@@ -21,8 +21,8 @@ DECLARE
     target pg_catalog.int2;
     is_ordered boolean;
     has_tenants boolean;
-    tenant pg_catalog.bytea := convert_to(nullif(headers ->> 'tenant', ''), 'UTF8');
-    tenant_hash pg_catalog.int4 := ('x' || encode(sha256(tenant), 'hex'))::bit(32)::int4 & 2147483647;
+    tenant pg_catalog.bytea;
+    tenant_hash pg_catalog.int4;
     order_key pg_catalog.bytea;
     key_hash pg_catalog.int4;
     event_key pg_catalog.bytea;
@@ -51,6 +51,10 @@ BEGIN
     ELSE
         key_hash := ('x' || encode(sha256(key_bytes), 'hex'))::bit(32)::int4 & 2147483647;
     END IF;
+    IF has_tenants THEN
+        tenant := convert_to(nullif(headers ->> 'tenant', ''), 'UTF8');
+        tenant_hash := ('x' || encode(sha256(tenant), 'hex'))::bit(32)::int4 & 2147483647;
+    END IF;
 
     -- As `timers::set`.
     IF run_at IS NOT NULL THEN
@@ -75,11 +79,7 @@ BEGIN
         id_bytes := convert_to(id, 'UTF8');
     END IF;
     -- As `tenants::turn`.
-    IF has_tenants THEN
-        key_hash := coalesce(-2 - tenant_hash / 2, key_hash);
-    ELSE
-        tenant := NULL;
-    END IF;
+    key_hash := coalesce(-2 - tenant_hash / 2, key_hash);
     -- As `NewJob::new`.
     event_key := E'\\002'::bytea || id_bytes;
     IF length(id_bytes) > 64 THEN

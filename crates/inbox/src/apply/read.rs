@@ -9,9 +9,9 @@ use crate::api::handler::{OnCollision, OnLate, OnTombstone};
 use crate::api::spec::Extracted;
 use crate::failure::Reason;
 use crate::retention::Window;
-use crate::waiting::NO_UNIT;
 use crate::waiting::order_keys::OrderDigest;
-use handstamp_core::key::{Envelope, EventTime, FIRST_UUID_TIME, Key, event_time, uuid_timestamp};
+use crate::waiting::{NO_UNIT, key_hash};
+use handstamp_core::key::{Envelope, EventTime, FIRST_UUID_TIME, Key, Spelling, event_time, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
@@ -162,6 +162,7 @@ impl<'a> DecodedMessage<'a> {
                 let payload = Fingerprint { stable: own.declared, ..own };
                 Envelope::of(message).map_or(payload, |envelope| envelope.seal(payload))
             });
+            let fingerprint = fingerprint.map(|own| with_tenant(own, &nothing.tenant));
             let event_time = checked_time(spec, message, &key, batch);
             Self { stored: Some(key.stored()), key: Some(key), fingerprint, event_time, ..nothing }
         };
@@ -184,6 +185,11 @@ impl<'a> DecodedMessage<'a> {
         };
         let young = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.saturating_sub(Window::MIN / 2);
         (i128::from(time) < i128::try_from(young.as_millis()).unwrap_or(i128::MAX)).then_some(time)
+    }
+
+    /// Returns its fingerprint as if its event key had this spelling.
+    pub(super) fn fingerprint_as(&self, spec: &HandlerSpec, spelling: Option<&Spelling>) -> Fingerprint {
+        with_tenant(spec.fingerprint_as(self.message, spelling), &self.tenant)
     }
 
     pub(super) fn unusable(&self) -> Option<UnusableValue> {
@@ -254,4 +260,10 @@ fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+/// Lets the tenant stand in for a missing message key, so that another tenant's message with this event key is no duplicate.
+pub(super) fn with_tenant<E>(own: Fingerprint, tenant: &Result<Option<Vec<u8>>, E>) -> Fingerprint {
+    let tenant = tenant.as_ref().ok().and_then(Option::as_deref).map(key_hash);
+    Fingerprint { message_key: own.message_key.or(tenant), ..own }
 }

@@ -15,7 +15,7 @@ use crate::jobs::{JobCancellation, JobState, submit, unattended};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::{self, WaitingRow, tenants, transitions};
-use handstamp_core::message::{Headers, Message, Period};
+use handstamp_core::message::{Message, Period};
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_schedule::Occurrence;
 
@@ -83,10 +83,11 @@ const UPSERT: &str = "
          (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn,
           schedule, next_ms, local_ms, declared_until)
      SELECT {new name}, id, {new destination}, {new topic}, {new id}, {greatest {unix_ms} + {new delay_ms}, {new at_ms}},
-            {new publisher}, {new event_id}, {new key}, {new payload}, {new headers}, {new cluster}, {new key_hash},
+            {new publisher}, {new event_id}, {new key}, {new payload}, {new headers}, {new cluster},
+            CASE WHEN has_tenants AND {new key_hash} >= 64 THEN {new key_hash} / 64 ELSE {new key_hash} % 64 END,
             {new schedule}, {new next_ms}, {new local_ms}, {new declared_until}
-     FROM (SELECT id FROM handstamp.consumers WHERE name = {new consumer}
-           UNION ALL SELECT 0 WHERE {new consumer} IS NULL) AS recipient
+     FROM (SELECT id, has_tenants FROM handstamp.consumers WHERE name = {new consumer}
+           UNION ALL SELECT 0, false WHERE {new consumer} IS NULL) AS recipient
      WHERE true
      ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET
          id = CASE WHEN {period_stays} THEN t.id ELSE excluded.id END,
@@ -114,6 +115,7 @@ pub(super) struct ResolvedTimer<'a> {
     timer: NewTimer<'a>,
     id: String,
     due: DueTime,
+    /// The group of its key, plus 64 times that of its tenant. Only the database knows whether its consumer has tenants.
     key_hash: i32,
     schedule: Option<String>,
     next: Occurrence,
@@ -154,7 +156,10 @@ impl<'a> NewTimer<'a> {
     pub(super) fn resolve(mut self, now: i64) -> sqlx::Result<ResolvedTimer<'a>> {
         let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
         let (due, key_hash) = match &self.timing.due {
-            Due::Once(due) => (*due, key_hash(self.event.key.as_deref(), &self.event.headers)),
+            Due::Once(due) => (
+                *due,
+                key_hash(self.event.key.as_deref()) + 64 * key_hash(tenants::of_job(&self.event.headers)),
+            ),
             Due::Repeats(repeats) => {
                 let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
                 (schedule, next) = (Some(repeats.encode()), calendar.after(now));
@@ -237,8 +242,8 @@ pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx
 }
 
 /// Spreads a recipient's tenants, or else its keys, over a few groups, so that a search can visit them all.
-fn key_hash(key: Option<&[u8]>, headers: &Headers) -> i32 {
-    tenants::of_job(headers).or(key).map_or(0, |key| 1 + waiting::key_hash(key) % 63)
+fn key_hash(key: Option<&[u8]>) -> i32 {
+    key.map_or(0, |key| 1 + waiting::key_hash(key) % 63)
 }
 
 pub(super) fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
@@ -288,7 +293,7 @@ pub async fn postpone<DB: TransactionStore>(
         .bind(DueTime::after(delay).delay_ms)
         .bind(&*event_id)
         .bind(headers.as_encoded())
-        .bind(key_hash(job.message_key.as_deref(), &job.headers))
+        .bind(key_hash(job.tenant.as_deref().or(job.message_key.as_deref())))
         .execute(connection)
         .await?;
         if copied == 1 {

@@ -134,6 +134,9 @@ impl ConsumerWatch {
         // Due work may wait that long for the permits of the rate limits.
         let limits = options.rate_limit.into_iter().chain(options.per_tenant.rate_limit);
         let patience = patience + Duration::from_micros(limits.map(RateLimit::gap_micros).sum());
+        // It may also all belong to a tenant that the park limit has slowed.
+        let patience =
+            patience + options.tenant.map_or_default(|_| Duration::from(handstamp_flow::SLOWDOWN_GAP));
         Self {
             id,
             name,

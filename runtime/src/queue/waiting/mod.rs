@@ -7,6 +7,7 @@
 mod lease;
 mod receive;
 mod run;
+mod tenants;
 
 use std::hash::RandomState;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};

@@ -11,20 +11,17 @@ use tokio::time::{Instant, sleep_until};
 use super::WaitingFeed;
 use super::lease::Lease;
 use crate::batch::WaitingMessage;
-use crate::context::{lock, stopped};
+use crate::context::stopped;
 use crate::queue::feed::{Binding, Item};
 use handstamp_flow::queue::Arrival;
 use handstamp_flow::waiting::{LeaseEnd, NextLease, Route};
 use handstamp_flow::{Order, OrderKey};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::RateGate;
-use handstamp_inbox::calls::rate_limits;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
-use handstamp_inbox::waiting::{DIRECT_SOURCE, WaitingRow, transitions};
+use handstamp_inbox::waiting::{DIRECT_SOURCE, WaitingRow};
 use handstamp_ops::tasks::poller::WorkKind;
-
-const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 
 impl<DB: Store> WaitingFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
@@ -40,6 +37,7 @@ impl<DB: Store> WaitingFeed<DB> {
         self.dispatcher().request(room);
         loop {
             let NextLease { at, is_idle } = self.dispatcher().next_lease(self.now());
+            self.log_slowed_tenants();
             let may_have_work = async {
                 sleep_until(self.clock_origin + Duration::from(at)).await;
                 if is_idle {
@@ -61,10 +59,8 @@ impl<DB: Store> WaitingFeed<DB> {
                 writer = context.resources.writer() => writer,
             };
             let until = Instant::now() + self.lease;
-            let leased = async {
-                self.prune_permits().await?;
-                self.assign_tenants(self.lease().await?).await
-            };
+            self.prune_permits().await;
+            let leased = async { Ok(self.assign_tenants(self.lease().await?).await) };
             match leased.await {
                 Ok(chains) if chains.is_empty() => {}
                 Ok(chains) => return chains.into_iter().flat_map(|chain| self.items(chain, until)).collect(),
@@ -97,42 +93,6 @@ impl<DB: Store> WaitingFeed<DB> {
         *end = if chains.is_ok() { LeaseEnd::Committed } else { LeaseEnd::Failed };
         drop(running);
         chains
-    }
-
-    /// Gives back the rows that were leased outside their tenants' turns, and returns the others.
-    async fn assign_tenants(
-        &self,
-        mut chains: Vec<Vec<WaitingRow>>,
-    ) -> Result<Vec<Vec<WaitingRow>>, Failure> {
-        let mut unassigned = Vec::new();
-        for chain in &mut chains {
-            let mut tenants =
-                chain.iter().map(|row| self.binding.consumer.unassigned_tenant(row)).enumerate();
-            if let Some((index, Some(tenant))) = tenants.find(|(_, tenant)| tenant.is_some()) {
-                // A successor has no lease yet.
-                unassigned
-                    .extend(chain.drain(index..).next().filter(|_| index == 0).map(|row| (row, tenant)));
-            }
-        }
-        if !unassigned.is_empty() {
-            transitions::assign_tenants(&self.binding.context.pool, &mut unassigned).await?;
-            let mut dispatcher = self.dispatcher();
-            for (row, _) in &unassigned {
-                dispatcher.assigned(row.as_leased());
-            }
-            chains.retain(|chain| !chain.is_empty());
-        }
-        Ok(chains)
-    }
-
-    async fn prune_permits(&self) -> Result<(), Failure> {
-        let Binding { context, consumer, id, .. } = &self.binding;
-        if consumer.spec().options.per_tenant.rate_limit.is_none() || Instant::now() < *lock(&self.next_prune)
-        {
-            return Ok(());
-        }
-        *lock(&self.next_prune) = Instant::now() + PRUNE_INTERVAL;
-        rate_limits::prune(&context.pool, *id).await
     }
 
     fn items(&self, chain: Vec<WaitingRow>, until: Instant) -> impl Iterator<Item = Item<Lease>> {

@@ -185,7 +185,7 @@ impl Scenario {
     }
 
     pub(super) fn call_time_of(&self, row: &Row) -> u64 {
-        self.trouble.map_or(self.call_time, |trouble| trouble.call_time(row))
+        self.trouble.map_or(self.call_time, |trouble| trouble.call_time(row, self.options.is_external))
     }
 
     pub(super) fn fault_at(&self, now: u64) -> Fault {

@@ -55,8 +55,13 @@ impl Trouble {
         }
     }
 
-    pub(super) fn call_time(self, row: &Row) -> u64 {
-        if self == Self::Slow && is_large(row) { SLOW_CALL_TIME } else { CALL_TIME }
+    /// A provider begins to hang after some quick calls.
+    pub(super) fn call_time(self, row: &Row, is_external: bool) -> u64 {
+        if self == Self::Slow && is_large(row) && (row.id > 30 || !is_external) {
+            SLOW_CALL_TIME
+        } else {
+            CALL_TIME
+        }
     }
 }
 

@@ -89,15 +89,16 @@ impl Job {
     /// Sets its tenant, which is the header `tenant`. Tenants take turns, and a tenant orders nothing.
     ///
     /// Submitting the job fails if its handler lacks `tenant = header("tenant")`. A job that such a handler submits inherits the
-    /// tenant of its message.
+    /// tenant of its message, unless it sets an empty one.
     pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
+        let tenant = tenant.into();
         let refusal = || {
             format!(
                 "the handler of `{}` has no tenants; add `tenant = header(\"tenant\")` to its attribute",
                 self.consumer
             )
         };
-        self.record = if self.ignores_tenant {
+        self.record = if self.ignores_tenant && !tenant.is_empty() {
             Err(refusal())
         } else {
             self.record.map(|record| record.tenant(tenant))

@@ -6,15 +6,14 @@ use crate::api::handler::OnCollision;
 use crate::api::{HandlerSpec, Inbox, Store};
 use crate::apply::context::CallPhase;
 use crate::apply::format;
+use crate::apply::read::with_tenant;
 use crate::db::ConsumerId;
 use crate::dead_letters::final_answers::{self, FinalRow};
 use crate::failure::Failure;
 use crate::keys;
 use crate::transaction::claim::Claim;
 use crate::waiting::digest;
-use handstamp_core::key::Spelling;
-use handstamp_core::message::Message;
-use handstamp_flow::{FinalAnswer, Intent};
+use handstamp_flow::{FinalAnswer, Fingerprint, Intent};
 
 impl<DB: Store> Executor<'_, DB> {
     /// Compares each new message with the final answers that the claim has found for its key, and with those of its `others`.
@@ -41,7 +40,9 @@ impl<DB: Store> Executor<'_, DB> {
             for (key, spelling) in candidates {
                 let digest = digest(decoded.message, Some(key));
                 for letter in final_answers::of_key::<DB>(connection, consumer, key, &digest, own).await? {
-                    let answer = match is_copy(spec, (decoded.message, spelling), &digest, &letter).await? {
+                    let answer = match is_copy(spec, decoded.fingerprint_as(spec, spelling), &digest, &letter)
+                        .await?
+                    {
                         _ if found.answer == Some(FinalAnswer::Parked) => break,
                         Some(true) if letter.row.closed_at.is_none() => FinalAnswer::Parked,
                         Some(true) | None => FinalAnswer::NeedsOperator,
@@ -76,10 +77,10 @@ impl<DB: Store> Executor<'_, DB> {
     }
 }
 
-/// Returns whether a message, in this spelling, repeats the one in a row with its event key. `None` if nothing can tell.
+/// Returns whether a message repeats the one in a row with its event key. `None` if nothing can tell.
 async fn is_copy(
     spec: &HandlerSpec,
-    (message, spelling): (&Message, Option<&Spelling>),
+    fingerprint: Fingerprint,
     digest: &[u8],
     letter: &FinalRow,
 ) -> Result<Option<bool>, Failure> {
@@ -88,7 +89,7 @@ async fn is_copy(
         stored == digest
     } else {
         let earlier = format::decode(spec.format, &letter.row.message()).await?;
-        !spec.fingerprint(&earlier).collides_with(spec.fingerprint_as(message, spelling))
+        !with_tenant(spec.fingerprint(&earlier), &spec.tenant(&earlier, false)).collides_with(fingerprint)
     };
     // A handler turns the comparison off because its copies differ.
     Ok((is_equal || spec.options.on_collision != OnCollision::Off).then_some(is_equal))

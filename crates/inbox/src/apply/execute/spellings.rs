@@ -41,7 +41,7 @@ pub(super) fn unify(spec: &HandlerSpec, members: &mut [DecodedMessage<'_>]) {
                     continue;
                 };
                 decoded.fingerprint =
-                    decoded.fingerprint.map(|_| spec.fingerprint_as(decoded.message, Some(spelling)));
+                    decoded.fingerprint.map(|_| decoded.fingerprint_as(spec, Some(spelling)));
                 (decoded.stored, decoded.key) = (Some(spelling.key.stored()), Some(spelling.key.clone()));
             }
         }
@@ -92,7 +92,7 @@ impl<DB: Store> Executor<'_, DB> {
         for ((OtherKey { index, spelling, .. }, status), age) in others.iter().zip(statuses).zip(ages) {
             if age.is_some() {
                 let (decoded, found) = (&self.members[*index], &mut claim.found[*index]);
-                let respelled = spec.fingerprint_as(decoded.message, Some(spelling));
+                let respelled = decoded.fingerprint_as(spec, Some(spelling));
                 found.fingerprint = status.fingerprint.filter(|applied| applied.collides_with(respelled));
                 (found.inserted, claim.ages[*index]) = (false, age);
                 released.extend(decoded.stored.as_deref());

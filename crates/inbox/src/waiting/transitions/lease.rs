@@ -112,9 +112,19 @@ pub async fn reschedule<DB: TransactionStore>(
 /// Gives leased rows back untried, each to wait for the turn of its tenant. Updates `rows` to match.
 pub async fn assign_tenants<DB: TransactionStore>(
     pool: &Pool<DB>,
+    consumer: ConsumerId,
     rows: &mut [(WaitingRow, Vec<u8>)],
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    // During a deploy, a worker without the option may have started after this one.
+    sql("
+        UPDATE handstamp.consumers SET has_tenants = true
+        WHERE id IN (SELECT id FROM handstamp.consumers WHERE id = $1 AND NOT has_tenants {FOR NO KEY UPDATE SKIP LOCKED})")
+        .persistent(false)
+        .bind(consumer.0)
+        .execute(transaction.connection())
+        .timed::<DB>("assigning tenants")
+        .await?;
     rows.sort_unstable_by_key(|(row, _)| row.id);
     for (row, tenant) in rows {
         (row.key_hash, row.tenant) = (Some(tenants::turn(tenant)), Some(tenant.clone()));

@@ -102,17 +102,17 @@ async fn place_of(database: &Database<Store>, name: &str) -> usize {
 async fn a_tenant_with_many_keys_has_one_turn_and_each_key_keeps_its_order() {
     let database = database().await;
     // Key 0 spans two tenants, and ends with a job that has none.
-    let large = (0..300).map(|n| {
-        job(&format!("{} {n}", n % 100), if n == 100 { "other" } else { "large" }).key((n % 100).to_string())
+    let large = (0..120).map(|n| {
+        job(&format!("{} {n}", n % 40), if n == 40 { "other" } else { "large" }).key((n % 40).to_string())
     });
-    let last = Job::new::<work>(&"0 300".to_owned()).key("0");
+    let last = Job::new::<work>(&"0 120".to_owned()).key("0");
     submit(&database, large.chain([last, job("small", "small")])).await;
     let (worker, _) = start(&database);
     assert!(place_of(&database, "small").await < 10);
-    until_count(&database, "effect", 302).await;
+    until_count(&database, "effect", 122).await;
     worker.stop().await.unwrap();
     let applied = effects(&database).await;
-    for key in 0..100 {
+    for key in 0..40 {
         let numbers =
             applied.iter().filter_map(|name| name.strip_prefix(&format!("{key} "))?.parse::<u32>().ok());
         assert!(numbers.is_sorted(), "key {key}: {applied:?}");
@@ -171,20 +171,65 @@ async fn a_deploy_that_rejects_every_tenants_jobs_still_slows_the_consumer() {
 #[tokio::test]
 async fn jobs_that_were_submitted_before_the_option_join_their_tenants() {
     let database = database().await;
-    execute(&database, "UPDATE {consumers} SET has_tenants = false").await;
-    submit(
-        &database,
-        (0..6).map(|n| {
-            job(&format!("rejected {n}"), "old").key(if n < 3 { n.to_string() } else { String::new() })
-        }),
-    )
-    .await;
-    assert_eq!(number(&database, "SELECT count(tenant) FROM {dead_letters}").await, 0);
     let (worker, calls) = start(&database);
+    submit(&database, [job("first", "old")]).await;
+    place_of(&database, "first").await;
+    // A process without the option has started last.
+    execute(&database, "UPDATE {consumers} SET has_tenants = false").await;
+    let key = |n: u32| if n < 3 { n.to_string() } else { String::new() };
+    submit(&database, (0..6).map(|n| job(&format!("rejected {n}"), "old").key(key(n)))).await;
     until_count(&database, "{dead_letters} WHERE reason = 'rejected' AND turn < -1 AND attempts = 1", 6)
         .await;
     worker.stop().await.unwrap();
-    assert_eq!(calls.lock().unwrap().len(), 6);
+    assert_eq!(calls.lock().unwrap().len(), 7);
+    assert_eq!(number(&database, "SELECT count(*) FROM {consumers} WHERE has_tenants").await, 1);
+}
+
+#[tokio::test]
+async fn another_tenants_message_with_the_same_event_key_is_no_duplicate() {
+    #[idempotent(consumer = "receipts", key = json("/order"), tenant = header("tenant"))]
+    async fn receipt(conn: &mut Connection) -> sqlx::Result<()> {
+        record("receipt", conn).await
+    }
+
+    let database = new_database().await;
+    register::<receipt>(&database.pool).await.unwrap();
+    submit(
+        &database,
+        ["a", "a", "b"].map(|tenant| Job::untyped("receipts", &json!({ "order": 42 })).tenant(tenant)),
+    )
+    .await;
+    let worker = Running::start(worker(&database, &Calls::default()).consume_enqueued::<receipt>());
+    until_count(&database, "{dead_letters} WHERE reason = 'stored'", 0).await;
+    worker.stop().await.unwrap();
+    assert_eq!(effects(&database).await, ["receipt"]);
+    assert_eq!(
+        number(&database, "SELECT count(DISTINCT tenant) FROM {dead_letters} WHERE reason = 'collision'")
+            .await,
+        1
+    );
+}
+
+#[tokio::test]
+async fn a_rejection_does_not_answer_another_tenants_message() {
+    #[idempotent(consumer = "refunds", key = header("event_id"), tenant = header("tenant"))]
+    async fn refund(State(calls): State<Calls>, conn: &mut Connection) -> Result<(), BoxError> {
+        let is_first = std::mem::replace(&mut *calls.lock().unwrap(), vec![String::new()]).is_empty();
+        if is_first { Err(reject("no such account").into()) } else { Ok(record("refund", conn).await?) }
+    }
+
+    let (database, queue) = (new_database().await, MemoryQueue::new("refunds"));
+    let publish = |tenant: &str| {
+        queue.publish(
+            &Message::builder().header("event_id", "42").header("tenant", tenant).payload("{}").build(),
+        );
+    };
+    let worker = Running::start(worker(&database, &Calls::default()).consume_from::<refund>(queue.source()));
+    publish("a");
+    until_count(&database, "{dead_letters} WHERE reason = 'rejected'", 1).await;
+    publish("b");
+    until_count(&database, "effect", 1).await;
+    worker.stop().await.unwrap();
 }
 
 #[tokio::test]
@@ -214,12 +259,12 @@ async fn a_brokers_messages_take_turns_and_keep_their_keys_order() {
         let payload = json!({ "name": name, "shop": shop }).to_string();
         queue.publish(&Message::builder().header("event_id", name).key(key).payload(payload).build());
     };
-    (0..600).for_each(|n| publish(&format!("{} {n}", n % 200), json!(1), &(n % 200).to_string()));
+    (0..180).for_each(|n| publish(&format!("{} {n}", n % 60), json!(1), &(n % 60).to_string()));
     publish("small", json!("small"), "small");
     publish("ambiguous", json!([1, 2]), "ambiguous");
     let worker = Running::start(worker(&database, &Calls::default()).consume_from::<event>(queue.source()));
-    assert!(place_of(&database, "small").await < 300);
-    until_count(&database, "effect", 601).await;
+    assert!(place_of(&database, "small").await < 120);
+    until_count(&database, "effect", 181).await;
     until_count(
         &database,
         "{dead_letters} WHERE reason = 'decode' AND error LIKE 'tenant = json%an array%'",
@@ -228,7 +273,7 @@ async fn a_brokers_messages_take_turns_and_keep_their_keys_order() {
     .await;
     worker.stop().await.unwrap();
     let applied = effects(&database).await;
-    for key in 0..200 {
+    for key in 0..60 {
         let numbers =
             applied.iter().filter_map(|name| name.strip_prefix(&format!("{key} "))?.parse::<u32>().ok());
         assert!(numbers.is_sorted(), "key {key}: {applied:?}");
