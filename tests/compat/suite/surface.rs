@@ -178,6 +178,8 @@ pub async fn json_keys() -> Surface {
     invoke("consumers release", "renamed").await;
     invoke("consumers start-over", "renamed").await;
     invoke("consumers admit", "newcomer").await;
+    database.execute("UPDATE handstamp.dead_letters SET tenant = 'acme'").await;
+    invoke("tenants", "--limit 10").await;
     surface
 }
 
