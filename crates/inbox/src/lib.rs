@@ -15,8 +15,8 @@
 //! | [`migrate`] | Migrations |
 //! | [`server`] | Checks that a server can hold the inbox |
 //! | [`outbox`] | Writes events, and reads them for the relay |
-//! | [`waiting`] | The rows that wait to run: their states, when they may run, and their dispatch |
-//! | [`calls`] | The leases and rate limits of external calls |
+//! | [`waiting`] | The rows that wait to run: their states, when they may run, their rate limits and their dispatch |
+//! | [`calls`] | The leases of external calls |
 //! | [`dead_letters`] | Replays, drops and erases failed messages |
 //! | [`jobs`] | Submits, lists and cancels jobs |
 //! | [`timers`] | Timers and schedules |

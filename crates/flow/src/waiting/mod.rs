@@ -54,5 +54,5 @@ pub use round_robin::{DuePosition, KeyShare, ShareKey};
 pub use search::{Page, Scan};
 pub use state::{WaitingColumns, WaitingState};
 pub use tenants::{Tenant, TenantLimits};
-pub use turns::TenantLoad;
+pub use turns::{TenantLoad, take_unassigned};
 pub use unit::{Route, UnitAccess, UnitLocks};

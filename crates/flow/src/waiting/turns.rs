@@ -179,3 +179,31 @@ impl TenantLoad {
         slots.min(limits.rate_limit.map_or(usize::MAX, |limit| self.permits.available(limit)))
     }
 }
+
+/// Ends each chain of a leased row and its successors before the first row that has yet to join its tenant's turns.
+///
+/// Returns those rows with their tenants, for the driver to give back. A successor has no lease, and so is left out.
+pub fn take_unassigned<R, T>(chains: &mut Vec<Vec<R>>, tenant_of: impl Fn(&R) -> Option<T>) -> Vec<(R, T)> {
+    let mut unassigned = Vec::new();
+    chains.retain_mut(|chain| {
+        match chain.iter().enumerate().find_map(|(index, row)| Some((index, tenant_of(row)?))) {
+            Some((0, tenant)) => unassigned.extend(chain.drain(..).next().map(|row| (row, tenant))),
+            Some((index, _)) => chain.truncate(index),
+            None => {}
+        }
+        !chain.is_empty()
+    });
+    unassigned
+}
+
+#[cfg(test)]
+mod tests {
+    use super::take_unassigned;
+
+    #[test]
+    fn no_row_runs_outside_its_tenants_turn() {
+        let mut chains = vec![vec![1, 3], vec![2, 5], vec![7, 4, 9]];
+        assert_eq!(take_unassigned(&mut chains, |row| (row % 2 == 0).then_some("a")), [(2, "a")]);
+        assert_eq!(chains, [vec![1, 3], vec![7]]);
+    }
+}

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::rate_limits::{self, Permits};
 use super::{HASHED, Lease, effect, milliseconds, release};
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
 use crate::keys;
 use crate::transaction::claim::UnitWait;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
+use crate::waiting::rate_limits::{self, Permits};
 use crate::waiting::transitions;
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateLimit};

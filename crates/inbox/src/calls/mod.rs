@@ -20,7 +20,6 @@
 mod begin;
 mod doubt;
 mod open;
-pub mod rate_limits;
 mod verdict;
 
 use std::collections::HashMap;

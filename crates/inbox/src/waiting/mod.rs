@@ -12,6 +12,7 @@ pub(crate) mod job_status;
 pub(crate) mod key_set;
 pub(crate) mod order_keys;
 pub(crate) mod park;
+pub mod rate_limits;
 mod row;
 pub mod tenants;
 pub mod transitions;

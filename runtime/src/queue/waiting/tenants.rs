@@ -8,9 +8,10 @@ use tracing::warn;
 use super::WaitingFeed;
 use crate::context::lock;
 use crate::queue::feed::Binding;
+use handstamp_flow::waiting::take_unassigned;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::calls::rate_limits;
 use handstamp_inbox::keys::key_names;
+use handstamp_inbox::waiting::rate_limits;
 use handstamp_inbox::waiting::{WaitingRow, transitions};
 
 const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
@@ -21,17 +22,7 @@ impl<DB: Store> WaitingFeed<DB> {
     /// Gives back the rows that were leased outside their tenants' turns, and returns the others.
     pub(super) async fn assign_tenants(&self, mut chains: Vec<Vec<WaitingRow>>) -> Vec<Vec<WaitingRow>> {
         let Binding { context, consumer, id, reporter, .. } = &self.binding;
-        let mut unassigned = Vec::new();
-        for chain in &mut chains {
-            let mut rows = chain.iter().enumerate();
-            if let Some((index, tenant)) =
-                rows.find_map(|(index, row)| Some((index, consumer.unassigned_tenant(row)?)))
-            {
-                // A successor has no lease yet.
-                unassigned
-                    .extend(chain.drain(index..).next().filter(|_| index == 0).map(|row| (row, tenant)));
-            }
-        }
+        let mut unassigned = take_unassigned(&mut chains, |row| consumer.unassigned_tenant(row));
         if unassigned.is_empty() {
             return chains;
         }
@@ -44,7 +35,6 @@ impl<DB: Store> WaitingFeed<DB> {
             // They are due again when their leases end.
             Err(failure) => reporter.statement_failed(&failure),
         }
-        chains.retain(|chain| !chain.is_empty());
         chains
     }
 

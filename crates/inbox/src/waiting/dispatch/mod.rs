@@ -14,10 +14,10 @@ mod tenants;
 use std::time::{Duration, Instant};
 
 use super::{WaitingRow, transitions};
-use crate::calls::rate_limits;
 use crate::db::{ConsumerId, Timed as _, floors};
 use crate::failure::Failure;
 use crate::transaction::{Connections, Transaction, TransactionStore};
+use crate::waiting::rate_limits;
 use handstamp_flow::waiting::{LeaseStep, LeaseTransaction};
 
 /// Whose messages to lease, and for how long.

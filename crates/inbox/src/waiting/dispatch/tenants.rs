@@ -4,9 +4,9 @@ use super::search::number;
 use super::tenant_statements::{
     LOCK_TENANTS, TENANT_LOADS, TENANT_LOADS_ON_SQLITE, WALK, WALK_BACK, WALK_BACK_ON_SQLITE, WALK_ON_SQLITE,
 };
-use crate::calls::rate_limits;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Statement, Syntax, sql};
 use crate::transaction::TransactionStore;
+use crate::waiting::rate_limits;
 use crate::waiting::tenants::turn;
 use handstamp_flow::waiting::{
     Candidate, DuePosition, KeyShare, ShareRows, Tenant, TenantLimits, TenantLoad,

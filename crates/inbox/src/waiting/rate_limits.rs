@@ -32,13 +32,13 @@ pub struct Permits {
 }
 
 impl Permits {
-    pub(super) fn are_refused(self) -> bool {
+    pub(crate) fn are_refused(self) -> bool {
         self.tenant_wait.is_some() || self.consumer.is_some_and(|decision| decision.permit.is_none())
     }
 }
 
 /// Takes the next permit of both limits, or of neither. Other processes wait until the transaction ends.
-pub(super) async fn take_permits<DB: TransactionStore>(
+pub(crate) async fn take_permits<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     limit: Option<RateLimit>,
