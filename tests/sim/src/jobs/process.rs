@@ -282,7 +282,12 @@ impl Process {
             QueueAction::Open => self.events.push_back(QueueEvent::Opened(Some(HoldLimits::default()))),
             QueueAction::Stop(..) => self.stop(env.now),
             QueueAction::CancelBatches => self.phase = ShutdownPhase::Cancelled,
-            QueueAction::Slowed(_) | QueueAction::RetryParked => {}
+            QueueAction::Slowed(is_slowed) => {
+                ensure(!is_slowed || env.scenario.trouble.is_none(), Invariant::Bounded, || {
+                    "one tenant slowed the consumer".to_owned()
+                })?;
+            }
+            QueueAction::RetryParked => {}
             other => unreachable!("nothing here causes {other:?}"),
         }
         Ok(())

@@ -8,7 +8,9 @@ use self::harness::RerunKind::{self, Replay, Resubmission, Retry};
 use self::harness::Workload;
 use super::queues::leasing;
 use crate::Outcome::{Done, Environment, Failed};
-use crate::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, Page, ShareKey};
+use crate::waiting::{
+    DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, Page, ParkCause, ShareKey, TenantLimits,
+};
 use crate::{Millis, OrderKey, Outcome};
 
 const OUTAGE: Workload = Workload {
@@ -250,4 +252,19 @@ fn a_lease_that_does_not_commit_is_followed_by_a_full_scan() {
 fn five_hundred_workers_stay_busy() {
     let workload = Workload { workers: 500, call: &|_, _| (100, Done), duration: 1_100, ..OUTAGE };
     assert_eq!(workload.run().latencies.len(), 5_000);
+}
+
+#[test]
+fn only_the_fifth_failing_tenant_counts_towards_the_consumers_park_limit() {
+    let options =
+        DispatchOptions { workers: 4, tenants: Some(TenantLimits::NONE), ..DispatchOptions::default() };
+    let mut dispatcher = Dispatcher::new(leasing(), options);
+    let row = |tenant: &'static str| LeasedRow { tenant: Some(tenant.as_bytes()), ..LeasedRow::default() };
+    let park = |dispatcher: &mut Dispatcher, tenant| {
+        dispatcher.park_report(row(tenant), ParkCause::Other, false).parked
+    };
+    let counted = ["a", "a", "b", "c", "d", "d", "e", "a"].map(|tenant| park(&mut dispatcher, tenant));
+    assert_eq!(counted, [0, 0, 0, 0, 0, 0, 1, 1]);
+    dispatcher.applied(Millis(0), row("f"), Millis(1));
+    assert_eq!(park(&mut dispatcher, "a"), 0);
 }
