@@ -12,8 +12,10 @@ pub struct Fingerprint {
     pub stable: Option<i64>,
     /// The hash without only the volatile members, which 0.1.7 stored as the stable hash of a `CloudEvent`.
     pub declared: Option<i64>,
-    /// The hash of the message key, if there is one and the event key does not contain it. Otherwise that of the tenant.
+    /// The hash of the message key, if there is one and the event key does not contain it, combined with that of the tenant.
     pub message_key: Option<i32>,
+    /// The hash of the message key alone, which a handler without `tenant` stores. Set only if there is a tenant.
+    pub bare_message_key: Option<i32>,
 }
 
 impl Fingerprint {
@@ -27,7 +29,15 @@ impl Fingerprint {
     #[must_use]
     pub const fn stored(raw: i64, canonical: Option<i64>, message_key: Option<i32>) -> Self {
         let canonical = if let Some(canonical) = canonical { canonical } else { raw };
-        Self { raw, canonical, stable: None, declared: None, message_key }
+        Self { raw, canonical, stable: None, declared: None, message_key, bare_message_key: None }
+    }
+
+    /// Adds the hash of a tenant, so that another tenant's equal message is no duplicate.
+    #[must_use]
+    pub fn of_tenant(self, tenant: i32) -> Self {
+        // The rotation keeps a message key that equals its tenant from cancelling it.
+        let combined = self.message_key.map_or(tenant, |key| key.rotate_left(1) ^ tenant);
+        Self { message_key: Some(combined), bare_message_key: self.message_key, ..self }
     }
 
     /// Returns the value of the column `fingerprint`.
@@ -53,6 +63,30 @@ impl Fingerprint {
             || self.primary() == other.primary()
             || has_column(self, other)
             || has_column(other, self);
-        !is_same_payload || self.message_key.zip(other.message_key).is_some_and(|(own, other)| own != other)
+        let is_same_key = self.message_key.zip(other.message_key).is_none_or(|(own, its)| {
+            own == its || self.bare_message_key == Some(its) || other.bare_message_key == Some(own)
+        });
+        !(is_same_payload && is_same_key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenants_tell_equal_messages_apart() {
+        let stored = |own: Fingerprint| Fingerprint::stored(own.primary(), None, own.message_key);
+        for key in [None, Some(1), Some(7)] {
+            let bare = Fingerprint::stored(5, None, key);
+            let (first, second) = (bare.of_tenant(1), bare.of_tenant(2));
+            assert!(first.collides_with(second) && stored(first).collides_with(second), "{key:?}");
+            assert!(!stored(first).collides_with(first), "{key:?}");
+            // The event key may have been stored before the handler had tenants.
+            assert!(!bare.collides_with(first) && !first.collides_with(bare), "{key:?}");
+        }
+        let of_key = |key| Fingerprint::stored(5, None, Some(key));
+        assert!(of_key(7).collides_with(of_key(8).of_tenant(1)));
+        assert!(of_key(7).of_tenant(1).collides_with(of_key(8).of_tenant(1)));
     }
 }

@@ -96,7 +96,13 @@ pub(super) async fn first_waiting<DB: Store>(
             && decoded.stored.as_ref() == Some(event_key)
             && options.lease.is_none()
             && !waiting_keys.contains(event_key)
-            && order_keys::has_payload::<DB>(connection, *id, decoded.message.payload()).await?
+            && order_keys::has_payload::<DB>(
+                connection,
+                *id,
+                decoded.message.payload(),
+                decoded.tenant_name(),
+            )
+            .await?
         {
             // A resend takes its event's place in the order. One with a call waits, because only one row may record its doubt.
             (decoded.resends, found.blocked) = (Some(*id), false);

@@ -187,6 +187,10 @@ impl<'a> DecodedMessage<'a> {
         (i128::from(time) < i128::try_from(young.as_millis()).unwrap_or(i128::MAX)).then_some(time)
     }
 
+    pub(super) fn tenant_name(&self) -> Option<&[u8]> {
+        self.tenant.as_ref().ok()?.as_deref()
+    }
+
     /// Returns its fingerprint as if its event key had this spelling.
     pub(super) fn fingerprint_as(&self, spec: &HandlerSpec, spelling: Option<&Spelling>) -> Fingerprint {
         with_tenant(spec.fingerprint_as(self.message, spelling), &self.tenant)
@@ -262,8 +266,7 @@ fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
     Ok(())
 }
 
-/// Lets the tenant stand in for a missing message key, so that another tenant's message with this event key is no duplicate.
+/// Adds a message's tenant to its fingerprint, if it has a readable one.
 pub(super) fn with_tenant<E>(own: Fingerprint, tenant: &Result<Option<Vec<u8>>, E>) -> Fingerprint {
-    let tenant = tenant.as_ref().ok().and_then(Option::as_deref).map(key_hash);
-    Fingerprint { message_key: own.message_key.or(tenant), ..own }
+    if let Ok(Some(tenant)) = tenant { own.of_tenant(key_hash(tenant)) } else { own }
 }

@@ -73,19 +73,23 @@ pub(crate) enum KeyHead {
 /// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
 const NEARLY_CAUGHT_UP: f64 = 5.0;
 
-/// Returns whether a row has exactly this payload.
+/// Returns whether a row has exactly this payload, and no other tenant.
 pub(crate) async fn has_payload<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
     payload: Option<&[u8]>,
+    tenant: Option<&[u8]>,
 ) -> Result<bool, Failure> {
-    sql("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE id = $1 AND payload IS NOT DISTINCT FROM $2)")
-        .persistent(false)
-        .bind(id)
-        .bind(payload)
-        .fetch_one(connection)
-        .timed::<DB>("looking for held messages")
-        .await
+    sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                       WHERE id = $1 AND payload IS NOT DISTINCT FROM $2 AND (tenant <> $3) IS NOT TRUE)")
+    .persistent(false)
+    .bind(id)
+    .bind(payload)
+    .bind(tenant)
+    .fetch_one(connection)
+    .timed::<DB>("looking for held messages")
+    .await
 }
 
 /// Returns `None` if the key has no open row. A dead letter comes with its id and its event key.

@@ -40,6 +40,8 @@ pub struct NewRow<'a> {
     /// The queue's name, or [`DIRECT_SOURCE`](crate::waiting::DIRECT_SOURCE). Unused if the message has a position.
     pub source: &'a str,
     pub tenant: Option<&'a [u8]>,
+    /// Whether its digest includes its tenant, because another tenant's equal message has the plain one. [`park`] sets this.
+    pub is_set_apart: bool,
     /// A hash of its ordering unit at a queue broker, or [`NO_UNIT`](crate::waiting::NO_UNIT).
     pub unit: i32,
     /// The delay of its first automatic retry, if it gets one.
@@ -77,6 +79,9 @@ impl NewRow<'_> {
         let waits =
             self.reason == Reason::Stored || (self.reason == Reason::Blocked && self.message.id().is_none());
         let mut digest = digest(self.message, self.key);
+        if let Some(tenant) = self.tenant.filter(|_| self.is_set_apart) {
+            digest = Sha256::new().chain_update(digest).chain_update(tenant).finalize().into();
+        }
         if self.reason == Reason::Resent && self.position.is_none() {
             // It must not replace the dropped row, for which a sequence may be waiting.
             digest = Sha256::digest(digest).into();
@@ -117,9 +122,15 @@ pub async fn park<DB: TransactionStore>(
     connection: &mut DB::Connection,
     row: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
+    let row = &mut { *row };
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
-        if let Some(id) = transitions::insert::<DB>(connection, row).await? {
-            return Ok(Some(id));
+        let mut inserted = transitions::insert::<DB>(connection, row).await?;
+        if inserted.is_none() && has_other_tenants_row::<DB>(connection, row).await? {
+            row.is_set_apart = true;
+            inserted = transitions::insert::<DB>(connection, row).await?;
+        }
+        if inserted.is_some() {
+            return Ok(inserted);
         }
         if transitions::remove_closed::<DB>(connection, row).await? {
             continue;
@@ -139,6 +150,24 @@ pub async fn park<DB: TransactionStore>(
         return Ok(None);
     }
     Err(id_sequences::unwritten("dead_letters"))
+}
+
+/// Returns whether the row with the message's digest belongs to another tenant.
+async fn has_other_tenants_row<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    row: &NewRow<'_>,
+) -> sqlx::Result<bool> {
+    let (Some(tenant), None, false) = (row.tenant, row.position, row.is_set_apart) else { return Ok(false) };
+    sql(r#"
+        SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
+                       WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND tenant <> $4)"#)
+    .persistent(false)
+    .bind(row.consumer.0)
+    .bind(row.source)
+    .bind(row.digest().as_slice())
+    .bind(tenant)
+    .fetch_one(connection)
+    .await
 }
 
 /// Returns the id of the message's row, if that is open.

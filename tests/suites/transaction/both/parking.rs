@@ -257,6 +257,7 @@ async fn park(database: &Database<Store>, reason: Reason, payload: &'static str)
     let letter = waiting::NewRow {
         tenant: None,
         failed_build: None,
+        is_set_apart: false,
         consumer,
         reason,
         error: "",

@@ -551,6 +551,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
         let letter = NewRow {
             tenant: None,
             failed_build: None,
+            is_set_apart: false,
             consumer: fixture.assigned.id,
             reason: Reason::Rejected,
             error: "",

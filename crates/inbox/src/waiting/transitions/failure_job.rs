@@ -243,6 +243,7 @@ async fn submit<DB: TransactionStore>(
         unit: NO_UNIT,
         retry_in: None,
         failed_build: None,
+        is_set_apart: false,
     };
     park::<DB>(connection, &job).await?;
     // Without the start of its retries, no deploy with a longer `retry_for` resumes them.

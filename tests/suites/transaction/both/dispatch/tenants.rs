@@ -211,6 +211,41 @@ async fn another_tenants_message_with_the_same_event_key_is_no_duplicate() {
 }
 
 #[tokio::test]
+async fn two_tenants_equal_messages_never_merge() {
+    #[idempotent(consumer = "live", key = header("event_id"), tenant = header("tenant"))]
+    async fn live(conn: &mut Connection) -> sqlx::Result<()> {
+        record("live", conn).await
+    }
+
+    #[idempotent(consumer = "stored", key = header("event_id"), tenant = header("tenant"), mode = stored, batch = 10)]
+    async fn stored(conn: &mut Connection) -> sqlx::Result<()> {
+        record("stored", conn).await
+    }
+
+    #[idempotent(consumer = "failing", key = header("event_id"), tenant = header("tenant"))]
+    async fn failing(Json(name): Json<String>, conn: &mut Connection) -> sqlx::Result<()> {
+        record(&name, conn).await
+    }
+
+    let (database, queues) = (new_database().await, ["live", "stored", "failing"].map(MemoryQueue::new));
+    for (queue, tenant) in queues.iter().flat_map(|queue| ["a", "a", "b"].map(|tenant| (queue, tenant))) {
+        let message = Message::builder().header("event_id", "42").header("tenant", tenant);
+        queue.publish(&message.key("order-1").payload("{}").build());
+    }
+    let worker = Running::start(
+        worker(&database, &Calls::default())
+            .consume_from::<live>(queues[0].source())
+            .consume_from::<stored>(queues[1].source())
+            .consume_from::<failing>(queues[2].source()),
+    );
+    let of_tenants = "{dead_letters} WHERE closed_at IS NULL AND tenant IS NOT NULL";
+    until_count(&database, &format!("{of_tenants} AND reason = 'collision'"), 2).await;
+    until_count(&database, &format!("{of_tenants} AND source = 'failing'"), 2).await;
+    worker.stop().await.unwrap();
+    assert_eq!(effects(&database).await.len(), 2);
+}
+
+#[tokio::test]
 async fn a_rejection_does_not_answer_another_tenants_message() {
     #[idempotent(consumer = "refunds", key = header("event_id"), tenant = header("tenant"))]
     async fn refund(State(calls): State<Calls>, conn: &mut Connection) -> Result<(), BoxError> {
