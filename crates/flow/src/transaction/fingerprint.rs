@@ -14,8 +14,8 @@ pub struct Fingerprint {
     pub declared: Option<i64>,
     /// The hash of the message key, if there is one and the event key does not contain it, combined with that of the tenant.
     pub message_key: Option<i32>,
-    /// The hash of the message key alone, which a handler without `tenant` stores. Set only if there is a tenant.
-    pub bare_message_key: Option<i32>,
+    /// With a tenant, the two hashes by themselves. A handler without `tenant` stores the first, and a job the second.
+    pub key_and_tenant: [Option<i32>; 2],
 }
 
 impl Fingerprint {
@@ -29,15 +29,16 @@ impl Fingerprint {
     #[must_use]
     pub const fn stored(raw: i64, canonical: Option<i64>, message_key: Option<i32>) -> Self {
         let canonical = if let Some(canonical) = canonical { canonical } else { raw };
-        Self { raw, canonical, stable: None, declared: None, message_key, bare_message_key: None }
+        Self { raw, canonical, stable: None, declared: None, message_key, key_and_tenant: [None; 2] }
     }
 
     /// Adds the hash of a tenant, so that another tenant's equal message is no duplicate.
     #[must_use]
     pub fn of_tenant(self, tenant: i32) -> Self {
-        // The rotation keeps a message key that equals its tenant from cancelling it.
+        // These keep a message key that equals a tenant from matching or cancelling it.
+        let tenant = !tenant;
         let combined = self.message_key.map_or(tenant, |key| key.rotate_left(1) ^ tenant);
-        Self { message_key: Some(combined), bare_message_key: self.message_key, ..self }
+        Self { message_key: Some(combined), key_and_tenant: [self.message_key, Some(tenant)], ..self }
     }
 
     /// Returns the value of the column `fingerprint`.
@@ -64,7 +65,9 @@ impl Fingerprint {
             || has_column(self, other)
             || has_column(other, self);
         let is_same_key = self.message_key.zip(other.message_key).is_none_or(|(own, its)| {
-            own == its || self.bare_message_key == Some(its) || other.bare_message_key == Some(own)
+            own == its
+                || self.key_and_tenant.contains(&Some(its))
+                || other.key_and_tenant.contains(&Some(own))
         });
         !(is_same_payload && is_same_key)
     }
@@ -85,6 +88,9 @@ mod tests {
             // The event key may have been stored before the handler had tenants.
             assert!(!bare.collides_with(first) && !first.collides_with(bare), "{key:?}");
         }
+        let (keyless, keyed) = (Fingerprint::new(5, None), Fingerprint::stored(5, None, Some(7)));
+        assert!(!stored(keyless.of_tenant(1)).collides_with(keyed.of_tenant(1)));
+        assert!(stored(keyless.of_tenant(2)).collides_with(keyed.of_tenant(1)));
         let of_key = |key| Fingerprint::stored(5, None, Some(key));
         assert!(of_key(7).collides_with(of_key(8).of_tenant(1)));
         assert!(of_key(7).of_tenant(1).collides_with(of_key(8).of_tenant(1)));

@@ -111,7 +111,7 @@ pub(super) async fn later_copies<DB: Dialect>(
          JOIN handstamp.dead_letters d ON d.consumer = given.consumer AND d.event_key = given.event_key AND d.id > given.id
          WHERE given.id {in $1} AND d.closed_at IS NULL AND d.reason NOT IN ('unknown', 'transaction_ended_by_handler')
            AND d.payload IS NOT DISTINCT FROM given.payload AND d.message_key IS NOT DISTINCT FROM given.message_key
-           AND (d.tenant <> given.tenant) IS NOT TRUE
+           AND (d.tenant IS NOT DISTINCT FROM given.tenant OR d.headers = given.headers)
            AND (d.headers = given.headers
                 OR d.consumer NOT IN (SELECT id FROM handstamp.consumers WHERE key_definition LIKE '%cloudevents%'))
            AND {is_job} IS NOT TRUE",

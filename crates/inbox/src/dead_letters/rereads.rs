@@ -41,6 +41,7 @@ pub struct ParkedIdentity {
     timestamp: Option<i64>,
     key: Option<Vec<u8>>,
     digest: Vec<u8>,
+    has_tenant: bool,
     /// In Unix seconds.
     dropped_at: Option<i64>,
 }
@@ -52,6 +53,7 @@ impl FromRow for ParkedIdentity {
             timestamp: row.get("timestamp_ms")?,
             key: row.get("event_key")?,
             digest: row.get("payload_digest")?,
+            has_tenant: row.get("has_tenant")?,
             dropped_at: row.get("dropped_at")?,
         })
     }
@@ -75,14 +77,19 @@ impl ParkedIdentity {
                 && (self.id.is_some() || read_key(message) == self.key);
         };
         let precedes = |dropped_at: i64| message.timestamp().is_some_and(|sent| sent / 1000 < dropped_at);
-        self.digest == with_key && (is_original || self.dropped_at.is_none_or(precedes))
+        // What looks like a copy may be another tenant's message, which only its handler can tell.
+        self.digest == with_key && (is_original || (!self.has_tenant && self.dropped_at.is_none_or(precedes)))
     }
 }
 
 /// Selects a queue's open and dropped dead letters. Other rows must not count: with `mode = upsert`, skipping a message
 /// that is stored or applied would let its reread predecessor win. `IS TRUE` keeps the planner from other indexes.
 const PARKED: Fragments = &[
-    ("identity", "message_id, timestamp_ms, event_key, payload_digest, {unix closed_at} AS dropped_at"),
+    (
+        "identity",
+        "message_id, timestamp_ms, event_key, payload_digest, tenant IS NOT NULL AS has_tenant,
+         {unix closed_at} AS dropped_at",
+    ),
     (
         "is_parked",
         r#"consumer = :consumer AND source = :source AND "offset" IS NULL

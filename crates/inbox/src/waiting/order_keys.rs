@@ -73,7 +73,7 @@ pub(crate) enum KeyHead {
 /// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
 const NEARLY_CAUGHT_UP: f64 = 5.0;
 
-/// Returns whether a row has exactly this payload, and no other tenant.
+/// Returns whether a row has exactly this payload and tenant.
 pub(crate) async fn has_payload<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
@@ -82,7 +82,7 @@ pub(crate) async fn has_payload<DB: TransactionStore>(
 ) -> Result<bool, Failure> {
     sql("
         SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
-                       WHERE id = $1 AND payload IS NOT DISTINCT FROM $2 AND (tenant <> $3) IS NOT TRUE)")
+                       WHERE id = $1 AND payload IS NOT DISTINCT FROM $2 AND tenant IS NOT DISTINCT FROM $3)")
     .persistent(false)
     .bind(id)
     .bind(payload)

@@ -80,7 +80,7 @@ impl NewRow<'_> {
             self.reason == Reason::Stored || (self.reason == Reason::Blocked && self.message.id().is_none());
         let mut digest = digest(self.message, self.key);
         if let Some(tenant) = self.tenant.filter(|_| self.is_set_apart) {
-            digest = Sha256::new().chain_update(digest).chain_update(tenant).finalize().into();
+            digest = set_apart(&digest, tenant);
         }
         if self.reason == Reason::Resent && self.position.is_none() {
             // It must not replace the dropped row, for which a sequence may be waiting.
@@ -91,6 +91,11 @@ impl NewRow<'_> {
         }
         digest
     }
+}
+
+/// Returns the digest of a message whose plain one another tenant's row has.
+pub(crate) fn set_apart(digest: &[u8], tenant: &[u8]) -> [u8; 32] {
+    Sha256::new().chain_update(digest).chain_update(tenant).finalize().into()
 }
 
 /// Hashes a key for the column `turn`. Keys that collide only split one round-robin share.
@@ -152,7 +157,7 @@ pub async fn park<DB: TransactionStore>(
     Err(id_sequences::unwritten("dead_letters"))
 }
 
-/// Returns whether the row with the message's digest belongs to another tenant.
+/// Returns whether the row with the message's digest may belong to another tenant. One from before the option has only its headers.
 async fn has_other_tenants_row<DB: TransactionStore>(
     connection: &mut DB::Connection,
     row: &NewRow<'_>,
@@ -160,12 +165,14 @@ async fn has_other_tenants_row<DB: TransactionStore>(
     let (Some(tenant), None, false) = (row.tenant, row.position, row.is_set_apart) else { return Ok(false) };
     sql(r#"
         SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
-                       WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL AND tenant <> $4)"#)
+                       WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
+                         AND coalesce(tenant <> $4, headers <> $5))"#)
     .persistent(false)
     .bind(row.consumer.0)
     .bind(row.source)
     .bind(row.digest().as_slice())
     .bind(tenant)
+    .bind(row.message.headers().as_encoded())
     .fetch_one(connection)
     .await
 }

@@ -49,7 +49,7 @@ pub(crate) fn fingerprint(body: Fingerprint, message: &Message) -> Fingerprint {
         stable: body.stable.map(|hash| hash ^ head),
         declared: None,
         message_key: None,
-        bare_message_key: None,
+        key_and_tenant: [None; 2],
     }
 }
 

@@ -12,7 +12,7 @@ use crate::dead_letters::final_answers::{self, FinalRow};
 use crate::failure::Failure;
 use crate::keys;
 use crate::transaction::claim::Claim;
-use crate::waiting::digest;
+use crate::waiting::park::{digest, set_apart};
 use handstamp_flow::{FinalAnswer, Fingerprint, Intent};
 
 impl<DB: Store> Executor<'_, DB> {
@@ -39,15 +39,17 @@ impl<DB: Store> Executor<'_, DB> {
             candidates.extend(others.map(|other| (&other.stored, Some(&other.spelling))));
             for (key, spelling) in candidates {
                 let digest = digest(decoded.message, Some(key));
+                let digests =
+                    [digest, decoded.tenant_name().map_or(digest, |tenant| set_apart(&digest, tenant))];
                 for letter in final_answers::of_key::<DB>(connection, consumer, key, &digest, own).await? {
-                    let answer = match is_copy(spec, decoded.fingerprint_as(spec, spelling), &digest, &letter)
-                        .await?
-                    {
-                        _ if found.answer == Some(FinalAnswer::Parked) => break,
-                        Some(true) if letter.row.closed_at.is_none() => FinalAnswer::Parked,
-                        Some(true) | None => FinalAnswer::NeedsOperator,
-                        Some(false) => continue,
-                    };
+                    let answer =
+                        match is_copy(spec, decoded.fingerprint_as(spec, spelling), &digests, &letter).await?
+                        {
+                            _ if found.answer == Some(FinalAnswer::Parked) => break,
+                            Some(true) if letter.row.closed_at.is_none() => FinalAnswer::Parked,
+                            Some(true) | None => FinalAnswer::NeedsOperator,
+                            Some(false) => continue,
+                        };
                     (found.answer, decoded.answered_by) = (Some(answer), Some(letter.row.id));
                 }
                 // Its own call would have another idempotency key.
@@ -81,12 +83,12 @@ impl<DB: Store> Executor<'_, DB> {
 async fn is_copy(
     spec: &HandlerSpec,
     fingerprint: Fingerprint,
-    digest: &[u8],
+    digests: &[[u8; 32]],
     letter: &FinalRow,
 ) -> Result<Option<bool>, Failure> {
     let is_equal = if letter.row.erased_at.is_some() {
         let Some(stored) = &letter.digest else { return Ok(None) };
-        stored == digest
+        digests.iter().any(|digest| stored == digest)
     } else {
         let earlier = format::decode(spec.format, &letter.row.message()).await?;
         !with_tenant(spec.fingerprint(&earlier), &spec.tenant(&earlier, false)).collides_with(fingerprint)
