@@ -52,12 +52,15 @@ impl Brokers {
 
     /// Returns the configuration for a command that needs Kafka.
     pub(super) fn required(self) -> Result<Kafka, CliError> {
-        self.kafka()?.ok_or_else(|| {
-            CliError::usage(
-                "no Kafka brokers are configured: set KAFKA_BROKERS or pass --brokers (host:port, separated by commas)",
-            )
-        })
+        self.kafka()?.ok_or_else(missing)
     }
+}
+
+/// The error of a command that needs Kafka, and has no brokers.
+pub(super) fn missing() -> CliError {
+    CliError::usage(
+        "no Kafka brokers are configured: set KAFKA_BROKERS or pass --brokers (host:port, separated by commas)",
+    )
 }
 
 impl fmt::Debug for Brokers {

@@ -1,3 +1,4 @@
+use std::any::Any;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -5,6 +6,7 @@ use sqlx::pool::PoolOptions;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{ConnectOptions, Connection, Pool};
+use sqlx::{PgPool, SqlitePool};
 use tokio::time::timeout;
 
 use super::error::CliError;
@@ -68,6 +70,35 @@ impl Database {
                 connect_and_run::<sqlx::Sqlite, _>(options, &target, command).await
             }
         }
+    }
+}
+
+/// Returns the name of a PostgreSQL database, or of SQLite's file.
+pub(super) fn name<DB: Store>(pool: &Pool<DB>) -> String {
+    let pool: &dyn Any = pool;
+    match pool.downcast_ref().map(PgPool::connect_options) {
+        Some(options) => options.get_database().unwrap_or(options.get_username()).to_owned(),
+        None => pool.downcast_ref().map(SqlitePool::connect_options).map_or_default(|options| {
+            options.get_filename().file_name().unwrap_or_default().display().to_string()
+        }),
+    }
+}
+
+/// Identifies the database. It reads individual options instead of the URL, which contains the password.
+pub(super) fn describe<DB: Store>(pool: &Pool<DB>) -> String {
+    let (name, pool): (_, &dyn Any) = (name(pool), pool);
+    if let Some(options) = pool.downcast_ref().map(PgPool::connect_options) {
+        let server = match options.get_socket() {
+            Some(socket) => socket.display().to_string(),
+            None => format!("{}:{}", options.get_host(), options.get_port()),
+        };
+        let table = DB::inbox_table();
+        let schema = table.split('.').next().unwrap_or_default();
+        format!("PostgreSQL {name} at {server}, schema {schema}")
+    } else if let Some(options) = pool.downcast_ref().map(SqlitePool::connect_options) {
+        format!("SQLite {}", options.get_filename().display())
+    } else {
+        DB::NAME.to_owned()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds what the database has of one message key.
+//! Finds what the database has under one name.
 
 use clap::Args;
 use serde_json::json;
@@ -6,24 +6,28 @@ use sqlx::Pool;
 
 use crate::dlq::{self, LetterStates, last_error};
 use crate::error::CliError;
+use crate::keys::search;
 use crate::printable::short_error;
 use crate::utc::utc;
 use crate::{database, outbox, output, timers};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::dead_letters::erasure::{self, ErasureFilter, Unerased};
+use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::keys::key_names;
 use handstamp_inbox::outbox::admin::{self as events, OutboxEntry, OutboxFilter};
 use handstamp_inbox::timers::admin::{self as stored_timers, TimerEntry, TimerFilter};
 use handstamp_inbox::waiting::WaitingRow;
 
-/// List the dead letters, jobs, timers and unsent events of a message key, across all consumers
+pub(crate) const NOT_FOUND: &str = "no dead letter, job or timer has this message key, job key, job id, event key, timer name or \
+    tenant; no unsent event has this message key; and no inbox has this event key. Letter case counts, and a message that \
+    has applied leaves only its event key";
+
+/// Find the dead letters, jobs, timers, unsent events and applied events that have a name, across all consumers
 ///
-/// A message that has applied leaves no contents. Look up its event key with `seen`.
+/// A message that has applied leaves only its event key.
 #[derive(Debug, Args)]
 pub(super) struct Find {
-    /// The message key or job key, as the lists print it
+    /// A message key, job key, job id, event key, timer name or tenant, as the lists print it
     key: String,
     /// Maximum number of rows of each kind
     #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -65,19 +69,37 @@ pub(crate) struct Found {
     pub(crate) rows: Vec<WaitingRow>,
     pub(crate) states: LetterStates,
     pub(crate) outgoing: Outgoing,
+    /// The consumers whose inboxes have it as an event key, and when each applied it, in Unix seconds.
+    pub(crate) applied: Vec<(String, i64)>,
     pub(crate) is_cut: bool,
 }
 
 impl Found {
     pub(crate) async fn of<DB: Store>(pool: &Pool<DB>, key: &str, limit: u32) -> Result<Self, Failure> {
         let mut outgoing = Outgoing::of(pool, key, None, limit.saturating_add(1)).await?;
-        let filter = ErasureFilter {
-            message_key: Some(key.into()),
-            named_key: key_names::named_by(key),
-            ..ErasureFilter::default()
-        };
-        let Unerased { closed, open } = erasure::find(pool, &Selection::default(), &filter).await?;
-        let (mut letters, most) = ([open, closed].concat(), limit as usize);
+        let (name, any) = (Some(key.to_owned()), TimerFilter::default);
+        for filter in [
+            TimerFilter { name: name.clone(), ..any() },
+            TimerFilter { event_id: name.clone(), ..any() },
+            TimerFilter { tenant: name, ..any() },
+        ] {
+            outgoing.timers.extend(stored_timers::list(pool, &filter, limit.saturating_add(1)).await?);
+        }
+        outgoing.timers.sort_by(|one, other| (one.due_ms, &one.id).cmp(&(other.due_ms, &other.id)));
+        outgoing.timers.dedup_by(|one, other| one.id == other.id);
+        let (mut letters, mut applied) = (Vec::new(), Vec::new());
+        for consumer in consumers::list(pool).await? {
+            // Text that is no key of one consumer may be one of another.
+            let candidates = search::candidates(&consumer, key, None).unwrap_or_default();
+            for (_, status) in search::find(pool, consumer.id, &candidates).await? {
+                applied.extend(status.processed_at.map(|at| (consumer.name.clone(), at.unix())));
+                letters.extend(status.letters.iter().map(|letter| letter.id));
+            }
+        }
+        let matching = dead_letters::search::matching(pool, key, limit.saturating_add(1)).await?;
+        letters.retain(|id| !matching.contains(id));
+        letters.extend(matching);
+        let most = limit as usize;
         let is_cut = letters.len().max(outgoing.timers.len()).max(outgoing.events.len()) > most;
         letters.truncate(most);
         outgoing.timers.truncate(most);
@@ -90,7 +112,13 @@ impl Found {
             dead_letters::summaries(pool, &selection, limit).await?
         };
         rows.sort_by_key(|row| (row.closed_at.is_some(), row.id));
-        Ok(Self { rows, states: LetterStates::load(pool, selection.letters).await?, outgoing, is_cut })
+        Ok(Self {
+            rows,
+            states: LetterStates::load(pool, selection.letters).await?,
+            outgoing,
+            applied,
+            is_cut,
+        })
     }
 
     /// Returns each row's kind, id, recipient, time, state and error.
@@ -127,7 +155,17 @@ impl Found {
             let error = short_error(event.error.as_deref().unwrap_or_default());
             ["unsent event".to_owned(), id, target, utc(event.written_at), event.state().to_owned(), error]
         });
-        rows.chain(timers).chain(events)
+        let applied = self.applied.iter().map(|(consumer, at)| {
+            [
+                "event key".to_owned(),
+                String::new(),
+                consumer.clone(),
+                utc(*at),
+                "applied".to_owned(),
+                String::new(),
+            ]
+        });
+        rows.chain(timers).chain(events).chain(applied)
     }
 }
 
@@ -139,14 +177,12 @@ impl database::Command for Find {
                 "dead_letters": found.rows.iter().map(|row| dlq::document(row, &found.states)).collect::<Vec<_>>(),
                 "timers": found.outgoing.timers.iter().map(timers::document).collect::<Vec<_>>(),
                 "events": found.outgoing.events.iter().map(outbox::format::document).collect::<Vec<_>>(),
+                "applied": found.applied.iter().map(|(consumer, at)| json!({ "consumer": consumer, "since": utc(*at) })).collect::<Vec<_>>(),
                 "truncated": found.is_cut,
             }));
         }
         let mut table = output::table(["kind", "id", "for", "time", "state", "error"]);
-        output::table_or(
-            table.add_rows(found.lines()),
-            "no dead letter, job, timer or unsent event has this key",
-        )?;
+        output::table_or(table.add_rows(found.lines()), NOT_FOUND)?;
         if found.is_cut {
             output::text(format_args!(
                 "… and more; use --limit {} to see more rows",

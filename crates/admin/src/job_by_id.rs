@@ -3,12 +3,14 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::dlq::Submission;
+use crate::dlq::{LetterStates, Submission, TOOK_EFFECT};
 use crate::error::CliError;
+use crate::keys::search;
 use crate::output::{self, OutputFormat};
 use crate::printable::printable;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
+use handstamp_inbox::failure::Failure;
 use handstamp_inbox::jobs::{FoundJob, JobRef, JobState, by_id};
 use handstamp_inbox::{calls, consumers};
 
@@ -27,7 +29,13 @@ pub(crate) async fn find<DB: Store>(pool: &Pool<DB>, consumer: &str, id: &str) -
 }
 
 /// Prints a job that has no row.
-pub(crate) fn show(consumer: &str, id: &str, found: &FoundJob, as_json: bool) -> Result<(), CliError> {
+pub(crate) async fn show<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &str,
+    id: &str,
+    found: &FoundJob,
+    as_json: bool,
+) -> Result<(), CliError> {
     let FoundJob { status, timer, .. } = found;
     if as_json {
         return output::json(&json!({
@@ -42,7 +50,17 @@ pub(crate) fn show(consumer: &str, id: &str, found: &FoundJob, as_json: bool) ->
         }));
     }
     let timer = timer.as_ref().map_or_default(|timer| format!("; see `handstamp timers show {timer}`"));
-    output::text(format!("{}, {}{timer}{}", name(consumer, id), status.state.as_str(), warning(found)))
+    let verdict = if took_effect(pool, consumer, id, found).await? {
+        format!("\nits call {TOOK_EFFECT}")
+    } else {
+        String::new()
+    };
+    output::text(format!(
+        "{}, {}{timer}{verdict}{}",
+        name(consumer, id),
+        status.state.as_str(),
+        warning(found)
+    ))
 }
 
 fn warning(found: &FoundJob) -> &'static str {
@@ -51,6 +69,24 @@ fn warning(found: &FoundJob) -> &'static str {
     } else {
         ""
     }
+}
+
+/// Returns whether a job counts as applied because an operator has recorded that its call took effect.
+pub(crate) async fn took_effect<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &str,
+    id: &str,
+    found: &FoundJob,
+) -> Result<bool, Failure> {
+    if found.status.state != JobState::Applied || found.applied_at.is_some() {
+        return Ok(false);
+    }
+    let consumer = consumers::get(pool, consumer).await?;
+    let keys =
+        search::find(pool, consumer.id, &search::candidates(&consumer, id, None).unwrap_or_default()).await?;
+    let rows: Vec<_> = keys.into_iter().flat_map(|(_, status)| status.letters).collect();
+    let states = LetterStates::load(pool, rows.iter().map(|row| row.id).collect()).await?;
+    Ok(rows.iter().any(|row| states.took_effect(row)))
 }
 
 pub(crate) async fn cancel<DB: Store>(

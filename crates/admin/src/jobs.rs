@@ -144,7 +144,9 @@ impl database::Command for ShowJob {
         let row = match self.consumer.zip(self.job_id) {
             Some((consumer, id)) => {
                 let found = job_by_id::find(pool, &consumer, &id).await?;
-                let Some(row) = found.row else { return job_by_id::show(&consumer, &id, &found, self.json) };
+                let Some(row) = found.row else {
+                    return job_by_id::show(pool, &consumer, &id, &found, self.json).await;
+                };
                 row
             }
             None => self.id.unwrap_or_default(),

@@ -30,6 +30,8 @@ mod prune;
 mod publish;
 mod queues;
 #[cfg(feature = "kafka")]
+mod reapply;
+#[cfg(feature = "kafka")]
 mod relay;
 mod stats;
 mod status;
@@ -79,6 +81,8 @@ enum Command {
     Find(find::Find),
     Seen(keys::Seen),
     Forget(keys::Forget),
+    #[cfg(feature = "kafka")]
+    Reapply(reapply::Reapply),
     EraseResults(keys::EraseResults),
     SetVersion(keys::SetVersionArgs),
     Stats(stats::Stats),
@@ -110,6 +114,8 @@ impl Arguments {
             Command::Find(find) => database::required(database)?.run(find).await,
             Command::Seen(seen) => database::required(database)?.run(seen).await,
             Command::Forget(forget) => database::required(database)?.run(forget).await,
+            #[cfg(feature = "kafka")]
+            Command::Reapply(reapply) => database::required(database)?.run(reapply).await,
             Command::EraseResults(erase) => database::required(database)?.run(erase).await,
             Command::SetVersion(set) => database::required(database)?.run(set).await,
             Command::Stats(stats) => database::required(database)?.run(stats).await,

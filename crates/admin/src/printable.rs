@@ -46,7 +46,9 @@ pub(super) fn error_within(error: &str, width: usize) -> String {
     let mut chars: Vec<_> = one_line(without_doubt(error), usize::MAX).chars().collect();
     if chars.len() > head + tail {
         let end = chars.len() - tail;
-        chars.splice(head..end, ['…']);
+        // Backticks come in pairs, which the console shows as code.
+        let is_unpaired = chars[head..end].iter().filter(|char| **char == '`').count() % 2 == 1;
+        chars.splice(head..end, ['…'].into_iter().chain(is_unpaired.then_some('`')));
     }
     chars.into_iter().collect()
 }
@@ -92,6 +94,7 @@ mod tests {
         let short = short_error(&format!("charging {}: connection refused", "é".repeat(200)));
         assert!(short.starts_with("charging") && short.ends_with("connection refused"), "{short}");
         assert_eq!(short.chars().count(), 101);
+        assert_eq!(short_error(&format!("`{0}` failed: {0}", "x".repeat(90))).matches('`').count(), 2);
         assert_eq!(
             short_error("no `x` (42703) (`failed` after a call that may have taken effect)"),
             "no `x` (42703)"

@@ -12,7 +12,7 @@ use crate::dlq::{Submission, doubt_warning};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{TOPIC_WIDTH, lossless, lossless_headers, one_line, whole_line};
-use crate::utc::{span, utc};
+use crate::utc::{now, span, utc};
 use handstamp_core::record::NewEvent;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
@@ -83,7 +83,7 @@ impl TimerSelection {
                 return Err(gone(id, ". You can also select by --name or --consumer"));
             }
         }
-        Ok(TimerFilter { ids, name, consumer, key, tenant, topic, overdue_only: overdue })
+        Ok(TimerFilter { ids, name, consumer, key, tenant, event_id: None, topic, overdue_only: overdue })
     }
 }
 
@@ -140,13 +140,17 @@ impl database::Command for ShowTimer {
     }
 }
 
-/// Run a timer now, instead of at its time
+/// Run a timer now, or a schedule for a past period
 ///
-/// A repeating timer runs once more, unless it has an unfinished run, and keeps its schedule.
+/// A repeating timer runs once more, unless it has an unfinished run, and keeps its schedule. Without --due, its handler sees
+/// the current time as that of the period.
 #[derive(Debug, Args)]
 pub(super) struct RunTimer {
     /// Timer ID, from `timers list`
     id: String,
+    /// Run the period that was due at this time, such as 2027-01-08T02:00:00Z, unless it has run
+    #[arg(long, value_name = "TIME", value_parser = handstamp_core::utc::parse)]
+    due: Option<i64>,
     /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
@@ -156,13 +160,23 @@ pub(super) struct RunTimer {
 
 impl database::Command for RunTimer {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { id, yes, format } = self;
+        let Self { id, due, yes, format } = self;
         let (timer, _) = find(pool, &id).await?.ok_or_else(|| gone(&id, ""))?;
-        let refusal = refusal(pool, &timer).await?;
-        if yes && !timers::run_now(pool, &id, Uuid::now_v7()).await? {
+        let (refusal, run) = (refusal(pool, &timer).await?, Uuid::now_v7());
+        let exists = match due {
+            Some(due) => timers::run_period(pool, &id, due, yes).await?,
+            None => !yes || timers::run_now(pool, &id, run).await?,
+        };
+        if !exists {
             return Err(gone(&id, ""));
         }
-        let how = if timer.schedule.is_some() { "once more" } else { "now" };
+        let how = match (due, &timer.schedule) {
+            (Some(due), _) => format!("for the period at {}", utc(due)),
+            (None, Some(_)) => {
+                format!("once more, with {} as the period's time (--due runs a past period)", time_of(run))
+            }
+            (None, None) => "now".to_owned(),
+        };
         let text = if yes {
             format!("timer {id} runs {how}: {}", target(&timer))
         } else {
@@ -171,6 +185,11 @@ impl database::Command for RunTimer {
         let warning = refusal.map_or_default(|refusal| format!("\n{refusal}"));
         format.print(text + &warning, &json!({ "run": yes, "timer": id, "refused": refusal.is_some() }))
     }
+}
+
+/// Returns the time that the handler sees in a schedule's extra run.
+pub(super) fn time_of(run: Uuid) -> String {
+    utc(run.get_timestamp().map_or_else(now, |time| time.to_unix().0.cast_signed()))
 }
 
 /// Returns a sentence if a worker will refuse the timer's job, because of an earlier job with its id.

@@ -1,4 +1,4 @@
-//! Formats times for operators.
+//! Formats and parses times for operators.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -13,6 +13,14 @@ pub fn utc(seconds: i64) -> String {
 #[must_use]
 pub fn rfc3339(nanoseconds: i128) -> Option<String> {
     OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).ok()?.format(&Rfc3339).ok()
+}
+
+/// Parses an RFC 3339 timestamp to Unix seconds.
+pub fn parse(text: &str) -> Result<i64, String> {
+    let time = OffsetDateTime::parse(text.trim(), &Rfc3339);
+    time.map(OffsetDateTime::unix_timestamp).map_err(|_| {
+        "expected a time with its zone, such as 2027-01-08T02:30:00Z or 2027-01-08T03:30:00+01:00".to_owned()
+    })
 }
 
 #[cfg(test)]

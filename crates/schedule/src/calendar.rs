@@ -59,6 +59,13 @@ impl Calendar {
         self.following(Occurrence { at: time, local: 0 })
     }
 
+    /// Returns the first period at or after `time`, for a schedule that has one at `known`.
+    #[must_use]
+    pub fn first_from(&self, time: i64, known: i64) -> i64 {
+        self.interval()
+            .map_or_else(|| self.after(time - 1).at, |interval| time + (known - time).rem_euclid(interval))
+    }
+
     /// Returns the milliseconds between two periods, unless a cron expression decides.
     #[must_use]
     pub fn interval(&self) -> Option<i64> {

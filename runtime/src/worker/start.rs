@@ -281,6 +281,9 @@ impl<DB: Store> Startup<'_, DB> {
             .iter()
             .map(|consumer| (consumer.handler.name(), format!("{:?}", consumer.handler.spec().filter)))
             .collect_map();
+        let specs = consumers.iter().map(|consumer| consumer.handler.spec());
+        heartbeat.reappliable =
+            specs.filter_map(|spec| Some((spec.consumer, spec.reapply_terms()?))).collect_map();
         for scope in &registered {
             if consumers
                 .iter()

@@ -93,8 +93,11 @@ pub async fn json_keys() -> Surface {
     invoke("dlq list", "orders --all --reason failed --limit 10").await;
     invoke("dlq held", "orders --limit 10").await;
     invoke("find", "account --limit 10").await;
+    invoke("find", "done").await;
     invoke("dlq show", &blocked).await;
     invoke("dlq show", &binary).await;
+    invoke("dlq correct", &format!("{binary} --payload Cargo.toml")).await;
+    invoke("consumers merge", "digests renewals").await;
     invoke("dlq replay", &format!("{blocked} --dry-run")).await;
     invoke("dlq drop", &format!("{binary} --yes")).await;
     invoke("prune", "orders --older-than 40d --no-archive").await;
@@ -152,6 +155,10 @@ pub async fn json_keys() -> Surface {
     database.wait_for_count(&Database::open_rows("ledger"), 0).await;
     invoke("dlq replay", &format!("{failed} {blocked} --patience 60")).await;
     wait_until_consumed(&database, &input, 1).await;
+    let has_reported =
+        "(SELECT FROM handstamp.heartbeats WHERE status LIKE '%has_outputs%' LIMIT 1) AS first";
+    database.wait_for_count(has_reported, 1).await;
+    invoke("reapply", &format!("orders --topic {topic} --event-key done --reason test {brokers}")).await;
     worker.stop().await;
 
     let filtered = format!("ledger --topic {topic} --assume-keys-complete {brokers}");

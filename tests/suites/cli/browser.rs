@@ -44,7 +44,8 @@ impl Browser {
         let phone =
             json!({ "deviceMetrics": { "width": PHONE, "height": 740, "pixelRatio": 2, "touch": false } });
         let wanted = json!({ "capabilities": { "alwaysMatch": {
-            "goog:chromeOptions": { "args": arguments, "mobileEmulation": phone },
+            // Drivers turn the back/forward cache off unless told otherwise.
+            "goog:chromeOptions": { "args": arguments, "excludeSwitches": ["disable-back-forward-cache"], "mobileEmulation": phone },
             "goog:loggingPrefs": { "browser": "ALL" },
         }}});
         let made = browser.command("POST /session", &wanted).await;
@@ -279,7 +280,8 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
         ("outbox", "/outbox"),
         ("keys", "/keys?key=b"),
         ("held", "/held"),
-        ("find", "/find?key=a"),
+        ("find", "/find?key=%3Cb%3Ek"),
+        ("question", "/letters/1/drop"),
     ] {
         browser.open(&format!("{root}{path}")).await;
         browser.check_page(name).await;
@@ -334,9 +336,9 @@ async fn a_double_click_is_one_action_and_a_reload_is_none() {
         browser.resize(DESKTOP).await;
         browser.open(&format!("{root}/?token=sesame")).await;
         for (path, button, result) in [
-            ("/timers", "button.error", "Timer cancelled"),
-            ("/letters/1", "button.error", "Dead letter 1 is dropped"),
-            ("/jobs/5", "button.error", "The job is cancelled"),
+            ("/timers/expire-order-17/cancel", "button.error", "Timer cancelled"),
+            ("/letters/1/drop", "button.error", "Dead letter 1 is dropped"),
+            ("/jobs/5/cancel", "button.error", "The job is cancelled"),
             ("/", "[name=consumer]", "is paused"),
         ] {
             browser.open(&format!("{root}{path}")).await;
@@ -345,7 +347,7 @@ async fn a_double_click_is_one_action_and_a_reload_is_none() {
             browser.wait_for(result).await;
         }
         // A control ignores the mouse at first, in case it appears under a click that was meant for the previous page.
-        browser.open(&format!("{root}/letters/1")).await;
+        browser.open(&format!("{root}/letters/1/erase")).await;
         let rewind =
             "const it = document.querySelector('button.error'); it.style.animation = 'none'; it.offsetWidth;
                       it.style.animation = ''; return getComputedStyle(it).pointerEvents";
@@ -358,4 +360,27 @@ async fn a_double_click_is_one_action_and_a_reload_is_none() {
         browser.close().await;
         page.stop().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs chromedriver: tests/scripts/browser"]
+async fn a_button_works_again_after_the_back_button() {
+    let database = populated().await;
+    let (page, browser) =
+        (ConsoleServer::start(&database.url(), &["--token", "sesame"]).await, Browser::start().await);
+    browser.open(&format!("http://{}/?token=sesame", page.address)).await;
+    browser.open(&format!("http://{}/letters/1", page.address)).await;
+    browser.run("window.isRestored = true").await;
+    for _ in 0..2 {
+        browser.click("button.primary", "is queued for replay").await;
+        let fail =
+            sqlx::query("UPDATE handstamp.dead_letters SET replay_at = NULL WHERE replay_at IS NOT NULL");
+        assert_eq!(fail.execute(database.pool()).await.unwrap().rows_affected(), 1);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        browser.post("back", json!({})).await;
+        browser.wait_for("Drop").await;
+        assert_eq!(browser.run("return window.isRestored").await, true, "the page was not in the cache");
+    }
+    browser.close().await;
+    page.stop().await;
 }

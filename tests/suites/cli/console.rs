@@ -120,7 +120,7 @@ async fn pages_show_escaped_and_bounded_data_and_no_password() {
         ),
         ("/letters?text=alert&reason=rejected", &["1 found", "no account 17"]),
         ("/letters?text=%22%3E%3Cb%3E", &["0 found"]),
-        ("/letters/1", &["&lt;script&gt;alert(1)", "Drop permanently"]),
+        ("/letters/1", &["&lt;script&gt;alert(1)", "Drop…"]),
         ("/letters/2", &["1,000,000 bytes", "more bytes"]),
         ("/letters/9", &["Not Found", "dead letter 9"]),
         ("/outbox", &["2 unpublished events", "too large", "blocked by event 1"]),

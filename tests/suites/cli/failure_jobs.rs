@@ -173,7 +173,7 @@ on_both! {
         console.send("POST /jobs/3/cancel", &cookie, "").await;
         console.wait_for("/jobs/3", &["cancelled", "Its failure job", "is waiting"]).await;
 
-        assert_has(&console.send("GET /timers", &cookie, "").await, "Cancel timer and submit a failure job to refunds");
+        assert_has(&console.get(&format!("/timers/{timer}/cancel")).await, "This submits a failure job to refunds");
         assert_has(&console.send("POST /timers/cancel", &cookie, &format!("id={timer}")).await, "submitted 1 failure job");
 
         let preview = console.send("GET /jobs/cancel?consumer=payouts", &cookie, "").await;

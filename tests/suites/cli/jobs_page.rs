@@ -255,7 +255,7 @@ on_both! {
         let question = console.send(&format!("GET {timer}/run"), &cookie, "").await;
         assert_has(&question, "<dt>Job id</dt><dd>1</dd>");
         assert_has(&console.get(&timer).await, "fires in");
-        assert_has(&console.send("POST /timers/run", &cookie, &form(&question, ["id", "run"])).await, "HTTP/1.1 200");
+        assert_has(&console.send("POST /timers/run", &cookie, &form(&question, ["id", "search"])).await, "HTTP/1.1 200");
         assert!(!console.get(&timer).await.contains("fires in"));
         console.stop().await;
     }

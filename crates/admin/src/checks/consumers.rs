@@ -92,6 +92,7 @@ fn consumer(status: &ConsumerStatus, now: i64) -> impl Iterator<Item = Finding> 
         let remedy = format!("Fix the cause, then run `handstamp consumers resume {name}`");
         let meaning = format!("{reason}. {}", DIRECT_CALLS.trim_end_matches('.'));
         Finding::danger(CHECK, format!("consumer `{name}` is paused"), meaning, remedy)
+            .with_evidence(Evidence::Pause { consumer: name.clone() })
     });
     let (state, reason) = status.state(0, now);
     let workers = workers(name, heartbeats, state, &reason)

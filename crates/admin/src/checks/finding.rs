@@ -37,6 +37,7 @@ pub(crate) enum Evidence {
     DeadLetters { consumer: String, blocks_messages: bool },
     RefusedEvents { consumer: String },
     Halt { consumer: String },
+    Pause { consumer: String },
     AbandonedCalls(Vec<AbandonedCall>),
 }
 

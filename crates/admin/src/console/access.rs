@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use axum::extract::{Form, Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::html;
 use serde::Deserialize;
@@ -33,13 +33,16 @@ impl Token {
     pub(super) fn refusal(&self, request: &Request) -> Option<Response> {
         let uri = request.uri();
         if request.method() != Method::GET {
-            let message = "Changes need the console's token, and must come from its own pages.";
+            let message =
+                "Nothing was changed. Changes need the console's token, and must come from its own pages.";
             return (!self.authorizes(request.headers()))
-                .then(|| Page::error(StatusCode::FORBIDDEN, message).into_response());
+                .then(|| sign_in_page(message, &referrer(request.headers(), "/")));
         }
-        let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-        if let Some((_, token)) = query.find(|(name, _)| name == "token") {
-            return Some(self.sign_in(&token, uri.path()));
+        let query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+        if let Some((_, token)) = query.clone().find(|(name, _)| name == "token") {
+            let others = query.filter(|(name, _)| name != "token");
+            let others = form_urlencoded::Serializer::new(String::new()).extend_pairs(others).finish();
+            return Some(self.sign_in(&token, format!("{}?{others}", uri.path()).trim_end_matches('?')));
         }
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
         (!self.authorizes(request.headers())).then(|| sign_in_page("This console needs its token.", target))
@@ -50,12 +53,9 @@ impl Token {
         if !self.matches(token) {
             return sign_in_page("That is not this console's token.", target);
         }
-        // A browser reads `//` and `/\` as the start of another host.
-        let is_own = matches!(target.as_bytes(), [b'/', b'a'..=b'z' | b'?', ..])
-            && target.bytes().all(|byte| byte.is_ascii_graphic());
         // With `Strict`, a link in an alert would ask for the token again.
         let cookie = format!("{}; HttpOnly; SameSite=Lax; Path=/", self.cookie());
-        ([(header::SET_COOKIE, cookie)], Redirect::to(if is_own { target } else { "/" })).into_response()
+        ([(header::SET_COOKIE, cookie)], Redirect::to(own_page(target).unwrap_or("/"))).into_response()
     }
 
     /// Returns whether a request has the cookie and is not cross-origin.
@@ -73,6 +73,23 @@ impl Token {
     fn cookie(&self) -> String {
         format!("handstamp-{}={}", hex::encode(&Sha256::digest(self.0)[..4]), hex::encode(self.0))
     }
+}
+
+/// Returns `target` if it is the path of a page of this console.
+pub(super) fn own_page(target: &str) -> Option<&str> {
+    // A browser reads `//` and `/\` as the start of another host.
+    let is_path = matches!(target.as_bytes(), [b'/'] | [b'/', b'a'..=b'z' | b'?', ..]);
+    (is_path && target.bytes().all(|byte| byte.is_ascii_graphic())).then_some(target)
+}
+
+/// Returns the path and the query of the page that a request came from.
+pub(super) fn referrer(headers: &HeaderMap, otherwise: &str) -> String {
+    let uri = text(headers, &header::REFERER).and_then(|url| url.parse::<Uri>().ok());
+    uri.as_ref()
+        .and_then(Uri::path_and_query)
+        .and_then(|page| own_page(page.as_str()))
+        .unwrap_or(otherwise)
+        .to_owned()
 }
 
 #[derive(Deserialize)]

@@ -2,16 +2,19 @@
 
 use axum::body::Bytes;
 use axum::extract::{Form, Path, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use maud::html;
 use serde::Deserialize;
+use uuid::Uuid;
 
+use super::access::referrer;
 use super::context::SharedContext;
 use super::format::failure_job_notice;
 use super::layout::Page;
 use super::letter;
-use super::timers::GONE;
-use crate::dlq::Submission;
+use super::questions::ACTED;
+use super::timers::{GONE, title};
+use crate::dlq::{LetterStates, Submission};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::calls::Verdict;
 use handstamp_inbox::consumers::pauses;
@@ -28,7 +31,7 @@ pub(super) struct TimerForm {
     /// The query string of the list to return to.
     #[serde(default)]
     search: String,
-    /// The id of a repeating timer's extra job. The page chooses it, so that a repeat submits no other.
+    /// The id of a repeating timer's extra job. A script can choose it, so that a repeat submits no other.
     #[serde(default)]
     run: String,
 }
@@ -49,11 +52,13 @@ pub(super) async fn cancel_timer<DB: Store>(
     Form(form): Form<TimerForm>,
 ) -> Result<Page, Page> {
     let filter = TimerFilter { ids: vec![form.id], ..TimerFilter::default() };
+    let timer = timers::admin::list(&context.pool, &filter, 1).await?.pop();
     let done = timers::admin::cancel(&context.pool, &filter, false).await?;
     if done.count == 0 {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     let notices = html! {
+        @if let Some(timer) = &timer { p { (title(timer)) ": " (crate::timers::target(timer)) } }
         (failure_job_notice(Submission::Done, Some(&done.failure_jobs.unwrap_or_default())))
         @if let Some(key) = done.in_doubt.unwrap_or_default().pop() {
             p.error { "Its job's external call may have taken effect. Check this idempotency key with the provider: " code { (key) } }
@@ -66,7 +71,8 @@ pub(super) async fn run_timer<DB: Store>(
     State(context): SharedContext<DB>,
     Form(form): Form<TimerForm>,
 ) -> Result<Page, Page> {
-    let run = form.run.parse().map_err(|_| Page::error(StatusCode::BAD_REQUEST, "`run` must be a UUID."))?;
+    let run = if form.run.is_empty() { Ok(Uuid::now_v7()) } else { form.run.parse() };
+    let run = run.map_err(|_| Page::error(StatusCode::BAD_REQUEST, "`run` must be a UUID."))?;
     let Some((timer, _)) = crate::timers::find(&context.pool, &form.id).await? else {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     };
@@ -76,7 +82,10 @@ pub(super) async fn run_timer<DB: Store>(
     }
     let notices = html! {
         @if let Some(refusal) = refusal { p.error { (refusal) } }
-        p { "A running worker picks it up. A repeating timer also keeps its schedule." }
+        p {
+            "A running worker picks up " (title(&timer)) "."
+            @if timer.schedule.is_some() { " Its handler sees " (crate::timers::time_of(run)) " as the period's time. The schedule stays." }
+        }
     };
     Ok(Page::done("/timers", "The timer runs now", &notices, &list_url("/timers", &form.search)))
 }
@@ -107,15 +116,30 @@ pub(super) async fn cancel_job<DB: Store>(
 pub(super) async fn change_letter<DB: Store>(
     State(context): SharedContext<DB>,
     Path((id, action)): Path<(i64, String)>,
+    headers: HeaderMap,
     // `Form` would refuse a request without a content type.
     form: Bytes,
 ) -> Result<Page, Page> {
     let selection = Selection { letters: vec![id], ..Selection::default() };
+    let is_set = |flag: &str| form_urlencoded::parse(&form).any(|(name, value)| name == flag && value == "1");
+    let (mut notices, mut back) = (html! {}, format!("/letters/{id}"));
     let outcome = match &*action {
         "replay" => {
-            let is_confirmed = form_urlencoded::parse(&form)
-                .any(|(name, value)| name == "despite_failure_job" && value == "1");
-            let limits = ReplayLimits { despite_failure_job: is_confirmed, ..ReplayLimits::default() };
+            let letter = letter::find(&context.pool, id).await?;
+            if LetterStates::load(&context.pool, vec![id]).await?.needs_verdict(&letter) {
+                if !is_set("no_effect") {
+                    let message = format!(
+                        "Dead letter {id} may have taken effect, so it was not replayed. Choose an outcome on its page."
+                    );
+                    return Err(Page::error(StatusCode::CONFLICT, &message));
+                }
+            } else {
+                back = referrer(&headers, &back);
+            }
+            let limits = ReplayLimits {
+                despite_failure_job: is_set("despite_failure_job"),
+                ..ReplayLimits::default()
+            };
             let plan = replays::request_limited(&context.pool, &selection, limits).await?;
             if let Some((_, earlier)) = plan.waiting.first() {
                 let message = format!(
@@ -130,14 +154,15 @@ pub(super) async fn change_letter<DB: Store>(
             }
         }
         "drop" => {
-            let verdict = form_urlencoded::parse(&form).find_map(|(name, value)| match (&*name, &*value) {
-                ("acted", "yes") => Some(Verdict::Acted),
-                ("acted", "no") => Some(Verdict::NotActed),
-                _ => None,
-            });
+            let verdict = verdict(&form);
             let dropped = replays::drop_with_verdict(&context.pool, &selection, verdict).await?;
+            notices = failure_job_notice(Submission::Done, Some(&dropped.failure_jobs));
             match dropped.ids.len() {
                 0 => "was already closed, so it was not dropped",
+                _ if verdict == Some(Verdict::Acted) => {
+                    notices = html! { p.warning { (ACTED) } };
+                    "took effect"
+                }
                 1 => "is dropped",
                 _ => "is dropped, with its waiting copies",
             }
@@ -158,7 +183,16 @@ pub(super) async fn change_letter<DB: Store>(
             ));
         }
     };
-    Ok(Page::done("/letters", &format!("Dead letter {id} {outcome}"), &html! {}, &format!("/letters/{id}")))
+    Ok(Page::done("/letters", &format!("Dead letter {id} {outcome}"), &notices, &back))
+}
+
+/// Reads the field `acted` of a form or a query.
+pub(super) fn verdict(form: &[u8]) -> Option<Verdict> {
+    form_urlencoded::parse(form).find_map(|(name, value)| match (&*name, &*value) {
+        ("acted", "yes") => Some(Verdict::Acted),
+        ("acted", "no") => Some(Verdict::NotActed),
+        _ => None,
+    })
 }
 
 pub(super) async fn pause_or_resume<DB: Store>(

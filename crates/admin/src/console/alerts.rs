@@ -3,6 +3,7 @@
 use maud::{Html, html};
 
 use super::format::{count, prose, url};
+use super::submission::id_field;
 use crate::checks::{Evidence, Finding, Severity};
 use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
@@ -34,6 +35,9 @@ fn alert(finding: &Finding, more_halts: &[Finding]) -> Html {
                     Some(Evidence::DeadLetters { consumer, blocks_messages }) => {
                         a href=(url("/letters", &[("consumer", consumer)])) { "Review the errors" }
                         @if *blocks_messages { " · " a href=(url("/held", &[("consumer", consumer)])) { "Release the held keys" } }
+                    }
+                    Some(Evidence::Pause { consumer }) => {
+                        form method="post" action="/consumers/resume" { (id_field()) button name="consumer" value=(consumer) { "Resume" } }
                     }
                     Some(Evidence::RefusedEvents { consumer }) => {
                         a href=(url("/outbox", &[("consumer", consumer), ("refused", "1")])) { "Read the broker's error" }

@@ -1,12 +1,13 @@
 //! Replays or drops the dead letters of a list. The forms carry IDs, so they never act on one that arrived later.
 
 use axum::extract::{Form, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, Method, StatusCode};
 use maud::{Html, html};
 use serde::Deserialize;
 
+use super::access::{own_page, referrer};
 use super::context::SharedContext;
-use super::format::{count, failure_job_notice, number};
+use super::format::{count, failure_job_notice, number, prose};
 use super::layout::Page;
 use super::letters::table;
 use super::submission::id_field;
@@ -22,6 +23,9 @@ pub(super) struct LettersForm {
     ids: String,
     /// Unless this is set, a drop is only previewed.
     confirm: Option<String>,
+    /// The list to return to.
+    #[serde(default)]
+    back: String,
 }
 
 impl LettersForm {
@@ -47,7 +51,10 @@ pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStat
             .is_none_or(|blocker| decided.iter().any(|other| other.id == blocker))
     };
     let replayed: Vec<_> = decided.iter().filter(follows).map(|letter| letter.id).collect();
-    let dropped: Vec<_> = open.map(|letter| letter.id).collect();
+    // Messages that only wait run once their cause is dropped, so they go only if they are all that is listed.
+    let has_failed = open.clone().any(WaitingRow::has_failed);
+    let dropped = open.filter(|letter| letter.has_failed() == has_failed && !states.needs_verdict(letter));
+    let dropped: Vec<_> = dropped.map(|letter| letter.id).collect();
     html! {
         @if !replayed.is_empty() {
             form method="post" action="/letters/replay" {
@@ -56,8 +63,11 @@ pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStat
             }
         }
         @if !dropped.is_empty() {
-            form method="post" action="/letters/drop" {
-                button.error name="ids" value=(join(&dropped)) { "Drop" (suffix) " " (number(dropped.len())) "…" }
+            form.action action="/letters/drop" {
+                button.error name="ids" value=(join(&dropped)) {
+                    "Drop" @if dropped.len() == letters.len() { (suffix) } " " (number(dropped.len()))
+                    @if !has_failed { " that only wait" } "…"
+                }
             }
         }
     }
@@ -65,6 +75,7 @@ pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStat
 
 pub(super) async fn replay<DB: Store>(
     State(context): SharedContext<DB>,
+    headers: HeaderMap,
     Form(form): Form<LettersForm>,
 ) -> Result<Page, Page> {
     let plan = bulk_replay::request(&context.pool, &form.ids()?).await?;
@@ -74,7 +85,7 @@ pub(super) async fn replay<DB: Store>(
         h1 { (title) }
         p {
             "A running worker replays queued dead letters. Any that fail again stay open with the new error. "
-            a href="/letters" { "Back to dead letters" }
+            a href=(referrer(&headers, "/letters")) { "Back" }
         }
         (failure_job_notice(Submission::OnFailure, expected.as_ref()))
         @if !plan.undecided.is_empty() {
@@ -101,10 +112,13 @@ pub(super) async fn replay<DB: Store>(
 
 pub(super) async fn discard<DB: Store>(
     State(context): SharedContext<DB>,
+    method: Method,
+    headers: HeaderMap,
     Form(form): Form<LettersForm>,
 ) -> Result<Page, Page> {
-    let (selection, is_confirmed) =
-        (Selection { letters: form.ids()?, ..Selection::default() }, form.confirm.is_some());
+    let selection = Selection { letters: form.ids()?, ..Selection::default() };
+    let is_confirmed = form.confirm.is_some() && method == Method::POST;
+    let back = own_page(&form.back).map_or_else(|| referrer(&headers, "/letters"), str::to_owned);
     let report = DropReport::of(&context.pool, &selection, None, is_confirmed).await?;
     let letters = count(report.letters.len(), "dead letter");
     let title = if is_confirmed { format!("{letters} dropped") } else { format!("Drop {letters}?") };
@@ -123,7 +137,9 @@ pub(super) async fn discard<DB: Store>(
     let body = html! {
         h1 { (title) }
         section.card {
-            p { "A dropped message is never applied, and any that are blocked behind it run next. This cannot be undone." }
+            p { "A dropped message is never applied, and any other that is blocked behind it runs next. This cannot be undone." }
+            (warning("These have never failed, and only wait for their turn. They are lost too:", &report.waiting))
+            @if let Some(objection) = &report.objection { p.error { "Nothing can be dropped, because " (prose(objection)) "." } }
             (failure_job_notice(Submission::of(is_confirmed), report.failure_jobs.as_ref()))
             @if let Some(in_doubt) = &report.in_doubt {
                 (warning("The external calls of these may have taken effect. Check with the provider, and drop a job with `on_dead` on its own page:", in_doubt))
@@ -132,14 +148,15 @@ pub(super) async fn discard<DB: Store>(
             }
             (warning("Nothing is dropped until the external calls of these have ended:", &report.calling))
             div.heading {
-                @if !is_confirmed && !report.letters.is_empty() {
+                @if !is_confirmed && !report.letters.is_empty() && report.objection.is_none() {
                     form method="post" action="/letters/drop" {
                         (id_field())
+                        input type="hidden" name="back" value=(back);
                         input type="hidden" name="ids" value=(join(&report.letters));
                         button.error name="confirm" value="1" { "Drop " (letters) " permanently" }
                     }
                 }
-                a href="/letters" { "Back to dead letters" }
+                a href=(back) { "Back" }
             }
         }
         (listed)

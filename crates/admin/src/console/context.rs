@@ -1,17 +1,18 @@
 //! The state that all requests share.
 
-use std::any::Any;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::extract::State;
-use sqlx::{PgPool, Pool, SqlitePool};
+use sqlx::Pool;
 
 use super::access::Token;
 use super::lag::LagHistory;
 use super::submission::Submissions;
 use crate::brokers::Kafka;
+use crate::database;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::{self, pauses};
+use handstamp_inbox::db::audit;
 
 pub(super) type SharedContext<DB> = State<Arc<ConsoleContext<DB>>>;
 
@@ -21,17 +22,20 @@ pub(super) struct ConsoleContext<DB: Store> {
     pub(super) token: Token,
     /// Identifies the database in the page header.
     pub(super) database: String,
+    /// Whether the database refused this role's changes when the console started.
+    was_read_only: bool,
     pub(super) submissions: Submissions,
     lag: Mutex<LagHistory>,
 }
 
 impl<DB: Store> ConsoleContext<DB> {
-    pub(super) fn new(pool: Pool<DB>, kafka: Option<Kafka>, token: Token) -> Self {
+    pub(super) fn new(pool: Pool<DB>, kafka: Option<Kafka>, token: Token, was_read_only: bool) -> Self {
         Self {
-            database: describe(&pool),
+            database: database::describe(&pool),
             pool,
             kafka,
             token,
+            was_read_only,
             submissions: Submissions::default(),
             lag: Mutex::default(),
         }
@@ -47,26 +51,12 @@ impl<DB: Store> ConsoleContext<DB> {
         consumers.filter(|consumer| paused.contains_key(&consumer.id)).map(|consumer| consumer.name).collect()
     }
 
+    /// Returns whether the database still refuses this role's changes. A failover or a grant can end that.
+    pub(super) async fn is_read_only(&self) -> bool {
+        self.was_read_only && audit::is_read_only(&self.pool).await
+    }
+
     pub(super) fn lag(&self) -> MutexGuard<'_, LagHistory> {
         self.lag.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Reads individual options instead of the URL, which contains the password.
-fn describe<DB: Store>(pool: &Pool<DB>) -> String {
-    let pool: &dyn Any = pool;
-    if let Some(options) = pool.downcast_ref().map(PgPool::connect_options) {
-        let name = options.get_database().unwrap_or(options.get_username());
-        let server = match options.get_socket() {
-            Some(socket) => socket.display().to_string(),
-            None => format!("{}:{}", options.get_host(), options.get_port()),
-        };
-        let table = DB::inbox_table();
-        let schema = table.split('.').next().unwrap_or_default();
-        format!("PostgreSQL {name} at {server}, schema {schema}")
-    } else if let Some(options) = pool.downcast_ref().map(SqlitePool::connect_options) {
-        format!("SQLite {}", options.get_filename().display())
-    } else {
-        DB::NAME.to_owned()
     }
 }

@@ -1,13 +1,13 @@
-//! Everything that has one message key, like `handstamp find`.
+//! The search for everything that has one name, like `handstamp find`.
 
 use axum::extract::{Query, State};
 use maud::{Html, html};
 use serde::Deserialize;
 
 use super::context::SharedContext;
-use super::format::prose;
+use super::format::{prose, url};
 use super::layout::Page;
-use crate::find::Found;
+use crate::find::{Found, NOT_FOUND};
 use handstamp_inbox::api::Store;
 
 const MAX_ROWS: u32 = 200;
@@ -18,15 +18,6 @@ pub(super) struct FindQuery {
     key: String,
 }
 
-pub(super) fn form(key: &str) -> Html {
-    html! {
-        form.card action="/find" {
-            label { "Message key " input name="key" value=(key) size="38" required; }
-            button.primary { "Find" }
-        }
-    }
-}
-
 pub(super) async fn show<DB: Store>(
     State(context): SharedContext<DB>,
     Query(query): Query<FindQuery>,
@@ -35,27 +26,38 @@ pub(super) async fn show<DB: Store>(
     let results = if key.is_empty() {
         html! {}
     } else {
-        results(&Found::of(&context.pool, key, MAX_ROWS).await?)
+        results(key, &Found::of(&context.pool, key, MAX_ROWS).await?)
     };
-    Ok(Page::new("/keys", "Message key", html! { h1 { "Message key" } (form(key)) (results) }))
+    let body = html! {
+        h1 { "Search" }
+        form.card {
+            label { "Key, id, timer or tenant " input name="key" type="search" value=(key) size="38" required; }
+            button.primary { "Find" }
+        }
+        (results)
+    };
+    Ok(Page::new("/find", "Search", body))
 }
 
-fn results(found: &Found) -> Html {
+fn results(key: &str, found: &Found) -> Html {
     let rows = found.rows.iter().map(|row| format!("/letters/{}", row.id));
     let timers = found.outgoing.timers.iter().map(|timer| format!("/timers/{}", timer.id));
     let events = found.outgoing.events.iter().map(|_| "/outbox".to_owned());
-    let lines: Vec<_> = found.lines().zip(rows.chain(timers).chain(events)).collect();
+    let applied =
+        found.applied.iter().map(|(consumer, _)| url("/keys", &[("consumer", consumer), ("key", key)]));
+    let lines: Vec<_> = found.lines().zip(rows.chain(timers).chain(events).chain(applied)).collect();
     html! {
         @if lines.is_empty() {
-            p { "No dead letter, job, timer or unsent event has this key, whose letter case counts. A message that has applied leaves only its " a href="/keys" { "event key" } "." }
+            p { "Nothing was found: " (NOT_FOUND) "." }
+            p { a href=(url("/keys", &[("key", key)])) { "See why an event key may be missing" } }
         } @else {
             div.card.scroll { table.stacked {
                 thead { tr { @for name in ["Row", "For", "Time", "State", "Error"] { th { (name) } } } }
                 tbody { @for ([kind, id, target, time, state, error], page) in &lines { tr {
-                    td { a href=(page) { (kind) " " (id) } }
-                    td data-label="For" { (target) }
+                    td.flows { a href=(page) { (kind) @if kind == "job" { " in row" } " " (id) } }
+                    td.flows data-label="For" { (target) }
                     td data-label="Time" { (time) }
-                    td data-label="State" { (state) }
+                    td.flows data-label="State" { (state) }
                     td.wrap data-label="Error" { (prose(error)) }
                 } } }
             } }

@@ -17,7 +17,7 @@ pub(super) struct ErrorGroup<'a> {
     pub(super) letters: Vec<&'a WaitingRow>,
 }
 
-/// Groups by consumer, reason and most recent error. The largest group comes first.
+/// Groups by consumer, reason and most recent error. The largest group comes first, and those that only wait last.
 pub(super) fn group(letters: &[WaitingRow]) -> Vec<ErrorGroup<'_>> {
     let mut groups = BTreeMap::new();
     for letter in letters {
@@ -36,7 +36,9 @@ pub(super) fn group(letters: &[WaitingRow]) -> Vec<ErrorGroup<'_>> {
         group.letters.push(letter);
     }
     let mut groups: Vec<_> = groups.into_values().collect();
-    groups.sort_by_key(|group| Reverse(group.letters.len()));
+    groups.sort_by_key(|group| {
+        Reverse((group.letters.iter().any(|letter| letter.has_failed()), group.letters.len()))
+    });
     groups
 }
 

@@ -76,7 +76,7 @@ fn actions(cause: &WaitingRow, states: &LetterStates) -> Html {
         @if needs_check { a href={ "/letters/" (cause.id) } { "Check it first" } } @else {
             div.heading {
                 form method="post" action={ "/letters/" (cause.id) "/replay" } { (id_field()) button.primary { "Retry" } }
-                form method="post" action="/letters/drop" { button.error name="ids" value=(cause.id) { "Drop…" } }
+                form.action action="/letters/drop" { button.error name="ids" value=(cause.id) { "Drop…" } }
             }
         }
     }

@@ -11,6 +11,7 @@ use super::job_query::JobQuery;
 use super::job_table;
 use super::layout::Page;
 use super::letters::consumer_select;
+use crate::dlq::TOOK_EFFECT;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
@@ -56,7 +57,7 @@ pub(super) async fn list<DB: Store>(
             @if !is_answered { h2 { (count(counts.of(&states), "job")) } }
             @if cancellable > 0 && !rows_only {
                 div.end {
-                    a.button.error href=(query.url("/jobs/cancel")) { "Cancel " (count(cancellable, "job")) "…" }
+                    a.button.error.action href=(query.url("/jobs/cancel")) { "Cancel " (count(cancellable, "job")) "…" }
                 }
             }
         }
@@ -91,22 +92,25 @@ async fn finished_jobs<DB: Store>(
     query: &JobQuery,
     consumers: &[Consumer],
 ) -> Result<Vec<Html>, Failure> {
-    let mut notices = Vec::new();
+    let (mut notices, id) = (Vec::new(), query.id.trim());
     for consumer in consumers {
-        if query.id.is_empty() || (!query.consumer.is_empty() && query.consumer != consumer.name) {
+        if id.is_empty() || (!query.consumer.is_empty() && query.consumer != consumer.name) {
             continue;
         }
-        let found = match by_id::find(pool, &JobRef::untyped(&consumer.name, &query.id)).await {
+        let found = match by_id::find(pool, &JobRef::untyped(&consumer.name, id)).await {
             // The consumer's key is not a job's id.
             Err(failure) if failure.kind() == FailureKind::Configuration => None,
             found => found?,
         };
         let Some(found) = found.filter(|found| !STATES.contains(&found.status.state)) else { continue };
+        let took_effect = crate::job_by_id::took_effect(pool, &consumer.name, id, &found).await?;
         notices.push(html! {
             p.card {
-                "Job " code { (excerpt(query.id.as_bytes())) } " of " (consumer.name) " was " (found.status.state.as_str())
+                "Job " code { (excerpt(id.as_bytes())) } " of " (consumer.name) " was " (found.status.state.as_str())
                 @if let Some(at) = found.applied_at { " " (RelativeTime(at.unix())) } "."
-                @if found.status.may_have_acted { " " span.error { "Its external call may have taken effect." } }
+                @if took_effect {
+                    " Its call " (TOOK_EFFECT) "."
+                } @else if found.status.may_have_acted { " " span.error { "Its external call may have taken effect." } }
                 @if found.status.failure_job.is_some() { " It has a failure job." }
                 @if let Some(row) = found.row { " " a href={ "/jobs/" (row) } { "Show row " (row) } }
             }

@@ -48,7 +48,7 @@ pub(super) async fn show<DB: Store>(
         }
     }
     let body = html! {
-        h1 { "Key lookup" }
+        h1 { "Event key" }
         p.muted { "Find out whether an event was applied. Join the parts of a composite key with " code { "/" } "." }
         form.card {
             label { "Event key " input name="key" value=(query.key) size="38" required; }
@@ -68,10 +68,8 @@ pub(super) async fn show<DB: Store>(
                 } } }
             } }
         } @else if !query.key.is_empty() { p { "No matching consumer is registered." } }
-        p.muted { "Or find the dead letters, jobs, timers and unsent events of a customer or another message key." }
-        (super::find::form(""))
     };
-    Ok(Page::new("/keys", "Key lookup", body))
+    Ok(Page::new("/find", "Event key", body))
 }
 
 async fn look_up<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, query: &KeyQuery) -> Result<Html, Failure> {
@@ -97,6 +95,8 @@ async fn look_up<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, query: &KeyQue
                 span.badge.ok { "Processed" } " " (RelativeTime(at.unix())) ". A redelivery is skipped."
             } @else if let Some(letter) = known.open().next() {
                 span.badge.warning { @if letter.has_reason(Reason::Stored) { "Queued" } @else { "Parked" } }
+            } @else if let Some(ending) = absence::ending(known, &states) {
+                span.badge.muted { "Closed" } " It has no key in the inbox: " (ending) "."
             } @else {
                 (not_found)
             }

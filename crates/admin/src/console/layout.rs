@@ -17,8 +17,11 @@ const NAVIGATION: [(&str, &str); 8] = [
     ("/timers", "Timers"),
     ("/tenants", "Tenants"),
     ("/outbox", "Outbox"),
-    ("/keys", "Key lookup"),
+    ("/find", "Search"),
 ];
+
+pub(super) const READ_ONLY: &str =
+    "This console is read-only, because its database role cannot make changes.";
 
 /// The response of a request handler. The router's middleware completes it with [`render`].
 #[derive(Clone)]
@@ -82,7 +85,12 @@ pub(super) fn needs_pauses(response: &Response) -> bool {
 }
 
 /// Turns a response that carries a [`Page`] into an HTML document. Other responses pass through.
-pub(super) fn render(mut response: Response, database: &str, paused: &[String]) -> Response {
+pub(super) fn render(
+    mut response: Response,
+    database: &str,
+    paused: &[String],
+    is_read_only: bool,
+) -> Response {
     let Some(page) = response.extensions_mut().remove::<Page>() else { return response };
     let document = html! {
         (DOCTYPE)
@@ -94,7 +102,7 @@ pub(super) fn render(mut response: Response, database: &str, paused: &[String]) 
                 title { (page.title) " · handstamp" }
                 style { (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
-            body {
+            body.read-only[is_read_only] {
                 header {
                     strong { "handstamp" }
                     nav {
@@ -105,6 +113,7 @@ pub(super) fn render(mut response: Response, database: &str, paused: &[String]) 
                     span.muted title=(database) { (database) }
                 }
                 main {
+                    @if is_read_only { p.muted { (READ_ONLY) } }
                     @if !paused.is_empty() {
                         p.card.warning {
                             "Paused: " (paused.join(", ")) ". A paused consumer runs no job, retry or replay until you "

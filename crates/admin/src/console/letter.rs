@@ -2,7 +2,7 @@
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use maud::html;
+use maud::{Html, html};
 use sqlx::Pool;
 
 use super::contents::{excerpt, header_rows, payload_view};
@@ -15,7 +15,7 @@ use crate::printable::printable;
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::failure_jobs;
-use handstamp_inbox::failure::{Failure, FailureKind, Reason};
+use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::keys::key_names;
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::{dead_letters, jobs};
@@ -41,39 +41,35 @@ async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow) -> Result<Page, P
     let states = LetterStates::load_one(pool, letter).await?;
     let expected = failure_jobs::expected(pool, &[id]).await?;
     let awaits_failure_job = states.failure_job.as_ref().is_some_and(|job| job.cancel_command().is_some());
-    let (section, name) = match letter.job_id() {
-        Some(job_id) => ("/jobs", format!("Job {}", printable(job_id.as_bytes()))),
-        None if letter.began_as_job() => ("/jobs", "Erased job".to_owned()),
-        None => ("/letters", format!("Dead letter {id}")),
-    };
-    let title = format!("{name} of {}", letter.consumer);
+    let section = if letter.began_as_job() { "/jobs" } else { "/letters" };
+    let mut title = name(letter);
+    title[..1].make_ascii_uppercase();
+    let needs_verdict = states.needs_verdict(letter) && !is_job;
+    let link = |action: &str, label: &str| html! { a.button.error.action href={ "/letters/" (id) "/" (action) } { (label) } };
     let body = html! {
         div.heading {
             h1.grow { (title) }
-            @if letter.erased_at.is_none() {
+            @if letter.erased_at.is_none() && !needs_verdict {
                 @if letter.closed_at.is_some() {
-                    form method="post" action={ "/letters/" (id) "/erase" } { (id_field()) button.error { "Erase contents permanently" } }
+                    (link("erase", "Erase contents…"))
                 } @else if is_job {
-                    form method="post" action={ "/jobs/" (id) "/cancel" } { (id_field()) button.error { "Cancel job" } }
+                    a.button.error.action href={ "/jobs/" (id) "/cancel" } { "Cancel job…" }
                 } @else {
                     @if !awaits_failure_job {
                         form method="post" action={ "/letters/" (id) "/replay" } {
-                            (id_field())
-                            @if letter.failure_job.is_some() {
-                                label { input type="checkbox" name="despite_failure_job" value="1" required; " Despite its failure job" }
-                            }
-                            button.primary { "Replay" }
+                            (id_field()) (despite_failure_job(letter)) button.primary { "Replay" }
                         }
                     }
-                    form method="post" action={ "/letters/" (id) "/drop" } {
-                        (id_field())
-                        @if states.open_call(letter).is_some() || letter.has_reason(Reason::TransactionEnded) {
-                            label { input type="radio" name="acted" value="yes" required; " It took effect" }
-                            label { input type="radio" name="acted" value="no"; " It had no effect" }
-                        }
-                        button.error { "Drop permanently" }
-                    }
+                    (link("drop", "Drop…"))
                 }
+            }
+        }
+        @if needs_verdict {
+            div.card.heading.action {
+                strong { "Did it take effect?" }
+                (link("drop?acted=yes", "Yes: record that…"))
+                @if !awaits_failure_job { (link("replay", "No: run it again…")) }
+                (link("drop?acted=no", "No: drop it…"))
             }
         }
         @if let Some(failure_job) = states.describe_failure_job(letter) {
@@ -125,6 +121,25 @@ async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow) -> Result<Page, P
         }
     };
     Ok(Page::new(section, title, body))
+}
+
+/// Names a row within a sentence.
+pub(super) fn name(letter: &WaitingRow) -> String {
+    let name = match letter.job_id() {
+        Some(job_id) => format!("job {}", printable(job_id.as_bytes())),
+        None if letter.began_as_job() => "erased job".to_owned(),
+        None => format!("dead letter {}", letter.id),
+    };
+    format!("{name} of {}", letter.consumer)
+}
+
+/// Renders the confirmation that the replay of a job with a failure job needs.
+pub(super) fn despite_failure_job(letter: &WaitingRow) -> Html {
+    html! {
+        @if letter.failure_job.is_some() {
+            label { input type="checkbox" name="despite_failure_job" value="1" required; " Despite its failure job" }
+        }
+    }
 }
 
 /// Looks up a dead letter, or returns an error page.

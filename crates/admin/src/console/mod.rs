@@ -27,6 +27,7 @@ mod letter;
 mod letters;
 mod outbox;
 mod overview;
+mod questions;
 mod snapshot;
 mod submission;
 mod tenants;
@@ -48,10 +49,12 @@ use uuid::Uuid;
 
 use self::access::Token;
 use self::context::ConsoleContext;
+use self::layout::Page;
 use super::brokers::Brokers;
 use super::error::CliError;
 use super::{database, output};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::db::audit;
 use handstamp_ops::signal::termination_signal;
 
 /// Serve a web console with consumer status, lag, dead letters, jobs, timers and the outbox
@@ -83,7 +86,8 @@ impl database::Command for Console {
             (token.to_string(), format!("?token={token}"))
         };
         let (pool, kafka) = (pool.clone(), brokers.kafka()?);
-        let context = Arc::new(ConsoleContext::new(pool, kafka, Token::new(&token)));
+        let is_read_only = audit::is_read_only(&pool).await;
+        let context = Arc::new(ConsoleContext::new(pool, kafka, Token::new(&token), is_read_only));
         let sampler = lag_sampler::sample(Arc::clone(&context));
         #[cfg(feature = "kafka")]
         let sampler = futures_util::future::join(sampler, lag_age::sample(Arc::clone(&context)));
@@ -106,18 +110,22 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/", get(overview::show::<DB>))
         .route("/letters", get(letters::show::<DB>))
         .route("/letters/replay", post(bulk_actions::replay::<DB>))
-        .route("/letters/drop", post(bulk_actions::discard::<DB>))
+        .route("/letters/drop", get(bulk_actions::discard::<DB>).post(bulk_actions::discard::<DB>))
         .route("/letters/{id}", get(letter::show::<DB>))
-        .route("/letters/{id}/{action}", post(actions::change_letter::<DB>))
+        .route(
+            "/letters/{id}/{action}",
+            get(questions::change_letter::<DB>).post(actions::change_letter::<DB>),
+        )
         .route("/held", get(held::show::<DB>))
         .route("/consumers/{action}", post(actions::pause_or_resume::<DB>))
         .route("/jobs", get(jobs::list::<DB>))
         .route("/jobs/cancel", get(job_cancellation::preview::<DB>).post(job_cancellation::confirm::<DB>))
         .route("/jobs/{id}", get(letter::show_job::<DB>))
-        .route("/jobs/{id}/cancel", post(actions::cancel_job::<DB>))
+        .route("/jobs/{id}/cancel", get(questions::cancel_job::<DB>).post(actions::cancel_job::<DB>))
         .route("/timers", get(timers::show::<DB>))
         .route("/timers/{id}", get(timers::show_one::<DB>))
         .route("/timers/{id}/run", get(timers::preview_run::<DB>))
+        .route("/timers/{id}/cancel", get(timers::preview_cancel::<DB>))
         .route("/timers/run", post(actions::run_timer::<DB>))
         .route("/timers/cancel", post(actions::cancel_timer::<DB>))
         .route("/tenants", get(tenants::show::<DB>))
@@ -127,6 +135,7 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/results/{id}", get(submission::show_result::<DB>))
         .route_layer(middleware::from_fn_with_state(Arc::clone(&context), submission::act_once::<DB>))
         .route(access::SIGN_IN, post(access::sign_in::<DB>))
+        .fallback(async || Page::error(StatusCode::NOT_FOUND, "The console has no such page."))
         .with_state(Arc::clone(&context));
     let is_local = address.ip().is_loopback();
     let guard = move |request: Request, next: Next| {
@@ -141,8 +150,12 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
             let refusal = if signs_in { None } else { context.token.refusal(&request) };
             // Not even the database's name is for a visitor without the token.
             let database = if signs_in || refusal.is_some() { "" } else { &context.database };
+            let is_read_only = !database.is_empty() && context.is_read_only().await;
             let response = match refusal {
                 Some(refusal) => refusal,
+                None if is_read_only && request.method() == Method::POST => {
+                    Page::error(StatusCode::FORBIDDEN, layout::READ_ONLY).into_response()
+                }
                 None => next.run(request).await,
             };
             let is_signed_in = !database.is_empty();
@@ -151,7 +164,7 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
             } else {
                 Vec::new()
             };
-            let mut response = layout::render(response, database, &paused);
+            let mut response = layout::render(response, database, &paused, is_read_only);
             access::add_security_headers(response.headers_mut());
             response
         }

@@ -18,14 +18,15 @@ use handstamp_inbox::api::Store;
 #[serde(default)]
 pub(super) struct OverviewQuery {
     range: String,
-    refresh: bool,
+    refresh: String,
 }
 
 pub(super) async fn show<DB: Store>(
     State(context): SharedContext<DB>,
     Query(query): Query<OverviewQuery>,
 ) -> Page {
-    let (range, refresh, now) = (TimeRange::parse(&query.range), query.refresh, now());
+    let (range, refresh, now) =
+        (TimeRange::parse(&query.range), !matches!(&*query.refresh, "" | "0" | "false"), now());
     let (snapshots, findings) = match snapshot::load(&context, range, now).await {
         Ok(loaded) => loaded,
         Err(failure) => return Page::from(failure).with_refresh(refresh),

@@ -2,9 +2,12 @@
 //!
 //! Each form carries an id. Its first submission acts, and every submission leads to the same page of results. That page
 //! has no controls, so the second click of a double click lands on none, and a reload repeats nothing.
+//!
+//! A browser's Back button can restore a form with its id. So an id starts a new action once its result has been read.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest as _, Path, Request, State};
@@ -23,21 +26,31 @@ use handstamp_inbox::api::Store;
 const FIELD: &str = "submission";
 /// How many results are kept.
 const MAX_RESULTS: usize = 200;
+/// How long after its result was sent a form may still get the second click of a double click.
+const SAME_CLICK: Duration = Duration::from_secs(1);
 
 type PendingResult = Shared<BoxFuture<'static, Page>>;
 
+struct Submission {
+    id: Uuid,
+    result: PendingResult,
+    /// When its result was first sent.
+    shown_at: Option<Instant>,
+}
+
 /// The latest submissions, oldest first.
 #[derive(Default)]
-pub(super) struct Submissions(Mutex<VecDeque<(Uuid, PendingResult)>>);
+pub(super) struct Submissions(Mutex<VecDeque<Submission>>);
 
 impl Submissions {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Uuid, PendingResult)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Submission>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn start(&self, id: Uuid, action: impl Future<Output = Response> + Send + 'static) {
         let mut known = self.lock();
-        if known.iter().any(|(known, _)| *known == id) {
+        known.retain(|known| known.id != id || known.shown_at.is_none_or(|at| at.elapsed() < SAME_CLICK));
+        if known.iter().any(|known| known.id == id) {
             return;
         }
         // A browser abandons its first request when it sends the second.
@@ -50,7 +63,7 @@ impl Submissions {
         if known.len() == MAX_RESULTS {
             known.pop_front();
         }
-        known.push_back((id, result.boxed().shared()));
+        known.push_back(Submission { id, result: result.boxed().shared(), shown_at: None });
     }
 }
 
@@ -83,12 +96,16 @@ pub(super) async fn act_once<DB: Store>(
 
 pub(super) async fn show_result<DB: Store>(State(context): SharedContext<DB>, Path(id): Path<Uuid>) -> Page {
     let result =
-        context.submissions.lock().iter().find(|(known, _)| *known == id).map(|(_, result)| result.clone());
-    match result {
-        Some(result) => result.await,
-        None => Page::error(
+        context.submissions.lock().iter().find(|known| known.id == id).map(|known| known.result.clone());
+    let Some(result) = result else {
+        return Page::error(
             StatusCode::NOT_FOUND,
             "The console no longer has this result. The audit table lists each change.",
-        ),
+        );
+    };
+    let page = result.await;
+    if let Some(known) = context.submissions.lock().iter_mut().find(|known| known.id == id) {
+        known.shown_at.get_or_insert_with(Instant::now);
     }
+    page
 }

@@ -1,22 +1,21 @@
 //! The list of waiting timers, and the page of one.
 
-use std::collections::BTreeMap;
-
 use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::StatusCode;
 use maud::{Html, html};
 use serde::Deserialize;
 use sqlx::Pool;
-use uuid::Uuid;
 
 use super::actions::list_url;
 use super::contents::{excerpt, header_rows, payload_view};
 use super::context::SharedContext;
-use super::format::count;
+use super::format::{count, now};
 use super::layout::Page;
 use super::letters::consumer_select;
+use super::questions::Question;
 use super::submission::id_field;
 use crate::timers;
+use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::failure_jobs;
@@ -45,6 +44,7 @@ impl TimerQuery {
             consumer: given(&self.consumer),
             key: None,
             tenant: None,
+            event_id: None,
             topic: given(&self.topic),
             overdue_only: !self.overdue.is_empty(),
         }
@@ -60,7 +60,6 @@ pub(super) async fn show<DB: Store>(
     let found =
         handstamp_inbox::timers::admin::list(&context.pool, &query.filter(), MAX_TIMERS.into()).await?;
     let search = search.unwrap_or_default();
-    let handlers = failure_jobs::handlers(&context.pool).await?.unwrap_or_default();
     let body = html! {
         h1 { "Timers" }
         form.card {
@@ -84,7 +83,7 @@ pub(super) async fn show<DB: Store>(
                     td.wrap data-label="Sends" { (timers::target(timer)) }
                     td.wrap data-label="Job id" { @if is_delayed_job(timer) { (excerpt(timer.event_id.as_bytes())) } }
                     td data-label="State" { (state(timer)) }
-                    td { (action_form(timer, &search, &handlers)) }
+                    td { (actions(timer, &search)) }
                 } } }
             } }
         }
@@ -97,11 +96,10 @@ pub(super) async fn show_one<DB: Store>(
     Path(id): Path<String>,
 ) -> Result<Page, Page> {
     let (timer, details) = find(&context.pool, &id).await?;
-    let handlers = failure_jobs::handlers(&context.pool).await?.unwrap_or_default();
     let body = html! {
         div.heading {
             h1.grow { "Timer " @if timer.name.is_some() { (timers::name(&timer)) } @else { (timer.id) } }
-            (action_form(&timer, "", &handlers))
+            (actions(&timer, ""))
         }
         (details)
     };
@@ -116,22 +114,21 @@ pub(super) async fn preview_run<DB: Store>(
 ) -> Result<Page, Page> {
     let (timer, details) = find(&context.pool, &id).await?;
     let search = search.unwrap_or_default();
-    let title = format!(
-        "Run {} now?",
-        if timer.name.is_some() { timers::name(&timer) } else { "this timer".to_owned() }
-    );
+    let title = format!("Run {} now?", title(&timer));
     let body = html! {
         h1 { (title) }
         div.card.heading {
             span.grow {
-                @if timer.schedule.is_some() { "It submits an extra job, and keeps its schedule." }
+                @if timer.schedule.is_some() {
+                    "It submits an extra job, and keeps its schedule. Its handler sees the current time, about " (utc(now()))
+                    ", as the period's. For a past period, use " code { "handstamp timers run " (timer.id) " --due TIME" } "."
+                }
                 @else { "It fires now instead of at its due time." }
                 " This cannot be undone."
             }
             form method="post" action="/timers/run" {
                 (id_field())
                 input type="hidden" name="search" value=(search);
-                input type="hidden" name="run" value=(Uuid::now_v7());
                 button.primary name="id" value=(timer.id) { "Run now" }
             }
             a href=(list_url("/timers", &search)) { "Back to timers" }
@@ -139,6 +136,35 @@ pub(super) async fn preview_run<DB: Store>(
         (details)
     };
     Ok(Page::new("/timers", title, body))
+}
+
+/// Asks before a timer is cancelled. The query string is that of the list to return to.
+pub(super) async fn preview_cancel<DB: Store>(
+    State(context): SharedContext<DB>,
+    Path(id): Path<String>,
+    RawQuery(search): RawQuery,
+) -> Result<Page, Page> {
+    let (timer, _) = find(&context.pool, &id).await?;
+    let (handlers, search) =
+        (failure_jobs::handlers(&context.pool).await?.unwrap_or_default(), search.unwrap_or_default());
+    let question = Question {
+        section: "/timers",
+        title: format!("Cancel {}?", title(&timer)),
+        consequences: html! {
+            p { "It never sends its " (timers::target(&timer)) ". This cannot be undone." }
+            @if let Some(handler) = timer.failure_handler(&handlers) { p.warning { "This submits a failure job to " (handler) "." } }
+        },
+        action: "/timers/cancel",
+        fields: html! { input type="hidden" name="id" value=(timer.id); input type="hidden" name="search" value=(search); },
+        button: Some("Cancel timer"),
+        back: &list_url("/timers", &search),
+    };
+    Ok(question.into())
+}
+
+/// Names a timer within a sentence.
+pub(super) fn title(timer: &TimerEntry) -> String {
+    if timer.name.is_some() { timers::name(timer) } else { format!("timer {}", timer.id) }
 }
 
 /// Looks up a timer and renders its details, or returns an error page.
@@ -170,19 +196,15 @@ fn state(timer: &TimerEntry) -> Html {
 }
 
 /// `search` is the query string of the list to return to.
-fn action_form(timer: &TimerEntry, search: &str, failure_handlers: &BTreeMap<String, String>) -> Html {
+fn actions(timer: &TimerEntry, search: &str) -> Html {
+    let question = |action: &str| list_url(&format!("/timers/{}/{action}", timer.id), search);
     html! {
-        form method="post" action="/timers/cancel" {
-            (id_field())
-            input type="hidden" name="search" value=(search);
-            a.button href=(list_url(&format!("/timers/{}/run", timer.id), search)) { "Run now…" }
+        div.heading {
+            a.button.action href=(question("run")) { "Run now…" }
             @if timer.is_declared {
                 span.muted title=(timers::DECLARED) { "Declared in code" }
             } @else {
-                button.error name="id" value=(timer.id) {
-                    "Cancel timer"
-                    @if let Some(handler) = timer.failure_handler(failure_handlers) { " and submit a failure job to " (handler) }
-                }
+                a.button.error.action href=(question("cancel")) { "Cancel timer…" }
             }
         }
     }

@@ -4,6 +4,7 @@ mod admit;
 mod end_switch;
 mod import;
 mod list;
+mod merge;
 mod move_keys;
 pub(crate) mod pause;
 mod release;
@@ -23,6 +24,7 @@ pub(super) enum Consumers {
     Resume(pause::Resume),
     AcceptKey(accept_key::AcceptKey),
     Rename(rename::Rename),
+    Merge(merge::Merge),
     Admit(admit::Admit),
     Move(move_keys::Move),
     Release(release::Release),
@@ -40,6 +42,7 @@ impl Consumers {
             Self::Resume(resume) => database.run(resume).await,
             Self::AcceptKey(accept_key) => database.run(accept_key).await,
             Self::Rename(rename) => database.run(rename).await,
+            Self::Merge(merge) => database.run(merge).await,
             Self::Admit(admit) => database.run(admit).await,
             Self::Move(moving) => database.run(moving).await,
             Self::Release(release) => database.run(release).await,

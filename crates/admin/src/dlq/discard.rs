@@ -14,6 +14,7 @@ use handstamp_inbox::failure::Failure;
 
 /// Close dead letters permanently, without applying their messages
 ///
+/// Messages that only wait behind a dead letter stay and run next, unless you select them by ID or with --reason.
 /// Later copies that are waiting are closed too. One that arrives afterwards is parked as `resent`.
 ///
 /// A job whose handler has `on_dead` gets its failure job, unless it already has one. If it may have taken effect,
@@ -42,6 +43,10 @@ pub(crate) struct DropReport {
     pub(crate) letters: Vec<i64>,
     /// Those whose call in progress would make the drop fail.
     pub(crate) calling: Vec<i64>,
+    /// Those that have never failed.
+    pub(crate) waiting: Vec<i64>,
+    /// Why the drop would be refused. Only a preview has this.
+    pub(crate) objection: Option<String>,
     pub(crate) in_doubt: Option<Vec<i64>>,
     pub(crate) failure_jobs: Option<FailureJobCounts>,
 }
@@ -65,7 +70,10 @@ impl DropReport {
         };
         let in_doubt =
             if verdict.is_some() { Some(Vec::new()) } else { ids_in_doubt(pool, &letters).await? };
-        Ok(Self { letters, calling, in_doubt, failure_jobs })
+        let waiting = replays::only_waiting(pool, &letters).await?;
+        let objection =
+            if is_confirmed { None } else { replays::drop_objection(pool, &letters, verdict).await? };
+        Ok(Self { letters, calling, waiting, objection, in_doubt, failure_jobs })
     }
 }
 
@@ -73,7 +81,7 @@ impl database::Command for Discard {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let selection = self.args.resolve(pool).await?;
         let verdict = self.acted.then_some(Verdict::Acted).or(self.not_acted.then_some(Verdict::NotActed));
-        let DropReport { letters, calling, in_doubt, failure_jobs } =
+        let DropReport { letters, calling, waiting, objection, in_doubt, failure_jobs } =
             DropReport::of(pool, &selection, verdict, self.yes).await?;
         if self.json {
             return output::json(&json!({
@@ -84,11 +92,23 @@ impl database::Command for Discard {
                 "failure_jobs": failure_jobs,
             }));
         }
-        let warning = Submission::of(self.yes).line(failure_jobs.as_ref())
+        let lost = if waiting.is_empty() {
+            String::new()
+        } else {
+            format!(
+                "\n{} of them never failed, and only waited for their turn: {}",
+                waiting.len(),
+                output::ids(&waiting)
+            )
+        };
+        let warning = lost
+            + &Submission::of(self.yes).line(failure_jobs.as_ref())
             + &doubt_warning("dead letters", in_doubt.as_deref());
         let (count, ids) = (letters.len(), output::ids(&letters));
         if letters.is_empty() {
             output::text("no open dead letters match")
+        } else if let Some(objection) = objection.filter(|_| calling.is_empty()) {
+            output::text(format_args!("would drop nothing, because {objection}{warning}"))
         } else if self.acted && calling.is_empty() {
             let (verb, advice) =
                 if self.yes { ("recorded", "") } else { ("would record", "; add --yes to confirm") };
@@ -97,11 +117,11 @@ impl database::Command for Discard {
             ))
         } else if self.yes {
             output::text(format_args!(
-                "dropped {count} dead letter(s): {ids}. Any that were blocked behind them run next{warning}"
+                "dropped {count} dead letter(s): {ids}. Any others that were blocked behind them run next{warning}"
             ))
         } else if calling.is_empty() {
             output::text(format_args!(
-                "would drop {count} dead letter(s): {ids}. Their messages would never be applied, and any \
+                "would drop {count} dead letter(s): {ids}. Their messages would never be applied, and any others \
                  blocked behind them would run; add --yes to confirm{warning}"
             ))
         } else {

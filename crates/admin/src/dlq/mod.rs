@@ -1,4 +1,5 @@
 mod cancel;
+mod correct;
 mod discard;
 mod doubt;
 mod erase;
@@ -19,18 +20,19 @@ pub(super) use self::doubt::{doubt_warning, ids_in_doubt};
 pub(super) use self::failure_jobs::Submission;
 pub(super) use self::format::{attempts, document, event_key, last_error, origin};
 pub(super) use self::show::job_page;
-pub(super) use self::state::{LetterStates, job_state, state_badge};
+pub(super) use self::state::{LetterStates, TOOK_EFFECT, job_state, state_badge};
 
 use super::database::Database;
 use super::error::CliError;
 
-/// Inspect, replay, drop and erase dead letters
+/// Inspect, replay, correct, drop and erase dead letters
 #[derive(Debug, Subcommand)]
 pub(super) enum Dlq {
     List(list::List),
     Held(held::Held),
     Show(show::Show),
     Replay(replay::Replay),
+    Correct(correct::Correct),
     Cancel(cancel::Cancel),
     Drop(discard::Discard),
     Erase(erase::Erase),
@@ -44,6 +46,7 @@ impl Dlq {
             Self::Held(held) => database.run(held).await,
             Self::Show(show) => database.run(show).await,
             Self::Replay(replay) => database.run(replay).await,
+            Self::Correct(correct) => database.run(correct).await,
             Self::Cancel(cancel) => database.run(cancel).await,
             Self::Drop(discard) => database.run(discard).await,
             Self::Erase(erase) => database.run(erase).await,

@@ -17,7 +17,10 @@ use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::jobs::JobState;
 use handstamp_inbox::status::heartbeats;
 use handstamp_inbox::waiting::blockers::{self, Blocking};
-use handstamp_inbox::waiting::{WaitingRow, WaitingState};
+use handstamp_inbox::waiting::{APPLIED_ELSEWHERE, WaitingRow, WaitingState};
+
+/// What every page and command says of a call after that verdict.
+pub(crate) const TOOK_EFFECT: &str = "took effect, as an operator has recorded; the handler's statements never ran, so those writes must be made by hand";
 
 /// Returns a job's state in one word, which is also its value in JSON.
 pub(crate) fn job_state(job: &WaitingRow) -> &'static str {
@@ -138,12 +141,29 @@ impl LetterStates {
     }
 
     pub(crate) fn may_have_acted(&self, row: &WaitingRow) -> Option<bool> {
-        self.in_doubt.as_ref().map(|rows| rows.contains_key(&row.id))
+        self.in_doubt.as_ref().map(|rows| rows.contains_key(&row.id) && !self.took_effect(row))
+    }
+
+    /// Returns whether an operator has closed the row with the verdict that it took effect.
+    pub(crate) fn took_effect(&self, row: &WaitingRow) -> bool {
+        // A worker that closes a row with this outcome also erases it, and deletes its lease.
+        row.outcome.as_deref() == Some(APPLIED_ELSEWHERE)
+            && (self.in_doubt.as_ref().is_some_and(|rows| rows.contains_key(&row.id))
+                || (row.has_reason(Reason::TransactionEnded) && row.erased_at.is_none()))
+    }
+
+    /// Returns whether only an operator can tell if an open row has taken effect.
+    pub(crate) fn needs_verdict(&self, row: &WaitingRow) -> bool {
+        row.closed_at.is_none()
+            && (self.may_have_acted(row) == Some(true) || row.has_reason(Reason::TransactionEnded))
     }
 
     /// Describes the row's external call, if that may have taken effect.
     pub(crate) fn open_call(&self, row: &WaitingRow) -> Option<String> {
         let key = self.in_doubt.as_ref()?.get(&row.id)?;
+        if self.took_effect(row) {
+            return Some(TOOK_EFFECT.to_owned());
+        }
         Some(format!("may have taken effect; look up idempotency key `{key}` at the provider"))
     }
 
@@ -159,7 +179,9 @@ impl LetterStates {
             _ if letter.is_job() => return self.describe_job(letter),
             (_, Some(_), _) => {
                 let erased = if letter.erased_at.is_some() { ", erased" } else { "" };
-                (format!("{}{erased}", letter.outcome.as_deref().unwrap_or("closed")), None)
+                let outcome =
+                    if self.took_effect(letter) { Some("took effect") } else { letter.outcome.as_deref() };
+                (format!("{}{erased}", outcome.unwrap_or("closed")), None)
             }
             (.., Some(at)) => ("will be retried".to_owned(), Some(at)),
             _ if letter.replay_at.is_some() => ("to be replayed".to_owned(), None),

@@ -2,13 +2,24 @@
 
 use sqlx::Pool;
 
+use crate::dlq::{LetterStates, TOOK_EFFECT};
 use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::switches::{self, Switch};
 use handstamp_inbox::consumers::{key_history, pauses, queues};
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::retention;
+use handstamp_inbox::retention::{self, lookup::KeyStatus};
+use handstamp_inbox::waiting::DROPPED;
+
+/// Returns how an operator has ended the event, if one has.
+pub(crate) fn ending(status: &KeyStatus, letter_states: &LetterStates) -> Option<String> {
+    if status.letters.iter().any(|letter| letter_states.took_effect(letter)) {
+        return Some(format!("its call {TOOK_EFFECT}"));
+    }
+    let is_dropped = status.letters.iter().any(|letter| letter.outcome.as_deref() == Some(DROPPED));
+    is_dropped.then(|| "it was dropped or cancelled".to_owned())
+}
 
 /// Returns a clause for each explanation that the database cannot rule out.
 pub(crate) async fn explanations<DB: Store>(

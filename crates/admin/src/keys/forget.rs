@@ -12,9 +12,13 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::switches;
 use handstamp_inbox::retention::lookup::{forget, look_up};
 
-/// Delete an event key from the inbox so that its event can be applied again
+const NOTHING_RUNS: &str = "A record that was already consumed is still skipped, even after a reset; \
+                            `handstamp reapply` runs one again, and needs its key in the inbox";
+
+/// Delete an event key from the inbox, so that a republished event applies again
 ///
-/// This does not undo the handler's writes.
+/// This runs nothing, and does not undo the handler's writes. A Kafka record that was already consumed stays skipped, even after
+/// `progress reset`; to run that again, use `reapply`.
 #[derive(Debug, Args)]
 pub(crate) struct Forget {
     #[command(flatten)]
@@ -44,7 +48,8 @@ impl database::Command for Forget {
         if yes {
             let at = forget(pool, consumer_name, resolved.key(), &reason).await?;
             let at = utc(at.unix());
-            let sentence = format!("deleted key {name} of `{consumer_name}`, processed at {at}{note}");
+            let sentence =
+                format!("deleted key {name} of `{consumer_name}`, processed at {at}{note}. {NOTHING_RUNS}");
             return format.print(sentence, &document(at));
         }
         let at = look_up(pool, consumer.id, stored).await?.check_deletable(consumer_name, name)?;
@@ -54,8 +59,7 @@ impl database::Command for Forget {
         }
         output::text(format_args!(
             "would delete key {name} of `{consumer_name}`, processed at {at}. The handler's writes remain. \
-             A new record with this event key would be applied a second time; a record that was already consumed \
-             is still skipped as a late duplicate{note}"
+             A new record with this event key would be applied a second time{note}. {NOTHING_RUNS}"
         ))?;
         output::text("no changes made; add --yes to confirm")
     }

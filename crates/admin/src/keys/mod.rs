@@ -1,4 +1,5 @@
 pub(crate) mod absence;
+pub(crate) mod definition;
 mod erase_results;
 mod forget;
 pub(super) mod search;

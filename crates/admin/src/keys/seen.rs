@@ -53,7 +53,7 @@ impl database::Command for Seen {
             return Ok(());
         }
         let explanations = absence::explanations(pool, consumer).await?;
-        Err(CliError::failed(describe_missing(&resolved, &status, &explanations)))
+        Err(CliError::failed(describe_missing(&resolved, &status, &letter_states, &explanations)))
     }
 }
 
@@ -76,13 +76,19 @@ fn describe_letter(letter: &WaitingRow, letter_states: &LetterStates) -> String 
     )
 }
 
-fn describe_missing(resolved: &ResolvedKey, status: &KeyStatus, explanations: &[String]) -> String {
+fn describe_missing(
+    resolved: &ResolvedKey,
+    status: &KeyStatus,
+    letter_states: &LetterStates,
+    explanations: &[String],
+) -> String {
     let ResolvedKey { consumer, name, .. } = resolved;
     let why = match (status.open().next(), explanations) {
         (Some(job), _) if job.is_job() => {
             format!("its job has not finished; see `handstamp jobs show {}`", job.id)
         }
         (Some(letter), _) => format!("its message is a dead letter; see `handstamp dlq show {}`", letter.id),
+        _ if let Some(ending) = absence::ending(status, letter_states) => ending,
         (None, []) => "it was never applied, or was deleted manually".to_owned(),
         (None, _) => format!(
             "that does not show whether it was or will be applied, because {}",

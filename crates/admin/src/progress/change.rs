@@ -176,7 +176,7 @@ impl Change {
 }
 
 /// Looks up a consumer, checks that it reads `topic`, and creates a client for its group.
-pub(super) async fn consumer_and_admin<DB: Store>(
+pub(crate) async fn consumer_and_admin<DB: Store>(
     pool: &Pool<DB>,
     name: &str,
     topic: &str,

@@ -10,6 +10,8 @@ mod list;
 #[cfg(feature = "kafka")]
 mod reset;
 
+#[cfg(feature = "kafka")]
+pub(super) use self::change::consumer_and_admin;
 pub(super) use self::kafka_view::{KafkaView, fetch_views};
 use clap::Subcommand;
 

@@ -14,8 +14,8 @@ use handstamp_kafka::{Admin, PartitionLog, TopicLog};
 
 /// Set a consumer's start offsets, overriding Kafka and the database
 ///
-/// Records that were applied or filtered stay skipped. To apply filtered ones, use `progress apply-filtered`. To apply
-/// everything again, see "Rebuild a projection" in the manual.
+/// Records that were applied or filtered stay skipped. To apply filtered ones, use `progress apply-filtered`, and to
+/// run applied ones again, `reapply`. To apply everything again, see "Rebuild a projection" in the manual.
 ///
 /// Records at offsets that this consumer never read, because it started or was reset past them, are applied unless their
 /// event keys are in the inbox.
@@ -107,7 +107,7 @@ impl database::Command for Reset {
         }
         output::text(format_args!(
             "records that were applied or filtered stay skipped; to apply filtered ones, run \
-             `handstamp progress apply-filtered {} --topic {topic}`\n\
+             `handstamp progress apply-filtered {} --topic {topic}`, and to run applied ones again, `handstamp reapply`\n\
              records at offsets that this consumer never read are applied, unless their event keys are in the inbox",
             consumer.name
         ))

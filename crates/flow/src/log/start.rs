@@ -130,7 +130,8 @@ pub enum Refusal {
     #[error(
         "the topic was recreated: `{consumer}` has progress for topic id {stored}, but the current id is \
          {actual}; to read the new topic from its start, run \
-         `handstamp progress reset {consumer} --topic {topic} --to-start`"
+         `handstamp progress reset {consumer} --topic {topic} --to-start`, or in development \
+         `handstamp consumers start-over --all`"
     )]
     TopicRecreated {
         /// The topic.
@@ -166,7 +167,8 @@ pub enum Refusal {
          consumer ran without handstamp, first import its ids with `handstamp consumers import`, or events \
          apply twice; then \
          run `handstamp progress adopt {consumer} --topic {topic}` to resume at {committed}, or \
-         `handstamp progress reset {consumer} --topic {topic} --to-start` to read everything again"
+         `handstamp progress reset {consumer} --topic {topic} --to-start` to read everything again; if a \
+         development database was recreated, run `handstamp consumers start-over --all` instead"
     )]
     UnknownProgress {
         /// The topic.

@@ -10,6 +10,7 @@ use super::handler::{Handler, OnLate, OnTombstone, Options, Outcome};
 use super::request::{self, Reply};
 use super::{Access, Hook, Inbox, Store};
 use crate::failure::{Failure, FailureKind};
+use crate::status::heartbeats::ReapplyTerms;
 use handstamp_core::error::BoxError;
 use handstamp_core::filter::Filter;
 use handstamp_core::format::Format;
@@ -52,6 +53,15 @@ pub struct HandlerSpec {
 }
 
 impl HandlerSpec {
+    /// Returns `None` if an applied event must not run again. A version would skip it, and an external call be repeated.
+    pub fn reapply_terms(&self) -> Option<ReapplyTerms> {
+        let terms = ReapplyTerms {
+            has_filter: !matches!(self.filter, Filter::Everything),
+            has_outputs: self.publishes,
+        };
+        (self.options.lease.is_none() && self.versions.is_none() && !self.options.upsert).then_some(terms)
+    }
+
     pub(crate) fn fingerprint(&self, message: &Message) -> Fingerprint {
         self.fingerprint_as(message, None)
     }

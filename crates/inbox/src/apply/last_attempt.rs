@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use sqlx::Pool;
 
 use super::BatchRow;
+use super::leased::UNKNOWN_OUTCOME;
 use crate::api::{HandlerSpec, Store};
 use crate::calls;
 use crate::db::{ConsumerId, executable};
@@ -39,6 +40,12 @@ pub async fn record_failure<DB: Store>(
     on_dead: Option<ConsumerId>,
 ) -> Result<RecordedFailure, Failure> {
     let ParkRequest { reason, error, attempts, retry_after } = request;
+    // An attempt that only found an open call must not hide what the handler said of that call.
+    let with_cause =
+        (row.has_reason(Reason::Stored) && !row.error.is_empty() && error.contains(UNKNOWN_OUTCOME))
+            .then(|| format!("{}; {error}", row.error));
+    let (error, attempts) =
+        with_cause.as_deref().map_or((error, attempts), |error| (error, row.attempts.unsigned_abs()));
     let options = &spec.options;
     // An operator's replay starts no schedule, unless it is the first to reach the handler.
     let is_new = !row.has_failed() || row.awaits_deploy;

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cause::ParkCause;
 use super::rate_gate::Place;
+use super::read::DecodedMessage;
 use crate::api::{HandlerSpec, Store};
 use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
@@ -63,6 +65,34 @@ pub struct BatchRow {
     failed_row: Option<i64>,
     /// When it was submitted or last parked, in Unix seconds, if it is a job.
     pub(super) submitted_at: Option<i64>,
+    /// Set if an operator has replaced its payload.
+    pub(super) original: Option<Box<OriginalIdentity>>,
+}
+
+/// What was read from a corrected message when it was parked. Its copies and its sequence rely on that.
+#[derive(Clone, Debug)]
+pub(super) struct OriginalIdentity {
+    key: Option<Vec<u8>>,
+    sequence: Option<(Vec<u8>, i64)>,
+}
+
+impl OriginalIdentity {
+    /// Parks the corrected message if it has another event key or version.
+    pub(super) fn check(&self, decoded: &mut DecodedMessage<'_>) {
+        let sequence = decoded.version.as_ref().map(|version| (&*version.entity, version.number));
+        let changed = if self.key.as_ref().zip(decoded.stored.as_ref()).is_some_and(|(old, new)| old != new) {
+            "event key"
+        } else if self.sequence.as_ref().zip(sequence).is_some_and(|(old, new)| (&*old.0, old.1) != new) {
+            "version"
+        } else {
+            return;
+        };
+        let error =
+            format!("the correction changes the message's {changed}; correct it again with the original one");
+        // With the new key, it could close as a duplicate of another event.
+        (decoded.key, decoded.stored, decoded.fingerprint, decoded.version) = (None, None, None, None);
+        decoded.refuse(ParkCause { reason: Reason::Decode, error, attempts: 1 });
+    }
 }
 
 impl BatchRow {
@@ -105,6 +135,11 @@ impl BatchRow {
             follows_doubt: transitions::follows_doubt(row) && !row.has_reason(Reason::Unknown),
             failed_row: transitions::failed_row(row),
             submitted_at: row.began_as_job().then_some(row.parked_at),
+            // A job's row has its id in place of the handler's key, and the id is no part of the payload.
+            original: row.is_corrected().then(|| {
+                let key = row.event_key.as_deref().filter(|_| !row.began_as_job()).map(<[u8]>::to_vec);
+                Box::new(OriginalIdentity { key, sequence: row.sequence.clone() })
+            }),
         }
     }
 }
@@ -126,6 +161,7 @@ impl WaitingOrigin {
             follows_doubt: false,
             failed_row: None,
             submitted_at: None,
+            original: None,
         };
         Self { rows: vec![row], tenure: Tenure::Unchecked }
     }

@@ -35,7 +35,7 @@ pub(crate) use self::open::confirm;
 pub use self::open::{AbandonedCall, abandoned};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
 pub use self::verdict::Verdict;
-pub(crate) use self::verdict::settle;
+pub(crate) use self::verdict::{objection, settle};
 use crate::db::{Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, TransactionStore};

@@ -24,15 +24,12 @@ pub enum Verdict {
     NotActed,
 }
 
-/// Applies a verdict to locked rows that are about to be closed.
-///
-/// # Errors
-/// `Configuration` if a row needs one and there is none, or the verdict contradicts what is known.
-pub(crate) async fn settle<DB: TransactionStore>(
+/// Returns why these rows cannot be closed: one needs a verdict and there is none, or the verdict contradicts what is known.
+pub(crate) async fn objection<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     verdict: Option<Verdict>,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     const SELECT: &str =
         "SELECT min(id) FROM handstamp.dead_letters d WHERE id {in $1} AND closed_at IS NULL AND {refuses}";
     const HAS_ACTED: &str = "d.reason <> 'collision' AND (d.consumer, d.event_key) IN (
@@ -54,9 +51,23 @@ pub(crate) async fn settle<DB: TransactionStore>(
     };
     let refusing: Option<i64> =
         sql(select).persistent(false).bind_list(ids).fetch_one(connection).timed::<DB>(STEP).await?;
-    if let Some(id) = refusing {
-        let text = format!("nothing was dropped, because dead letter {id} {problem}");
-        return Err(Failure::new(FailureKind::Configuration, text));
+    Ok(refusing.map(|id| format!("dead letter {id} {problem}")))
+}
+
+/// Applies a verdict to locked rows that are about to be closed.
+///
+/// # Errors
+/// `Configuration` if there is an [`objection`].
+pub(crate) async fn settle<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    verdict: Option<Verdict>,
+) -> Result<(), Failure> {
+    if let Some(objection) = objection::<DB>(connection, ids, verdict).await? {
+        return Err(Failure::new(
+            FailureKind::Configuration,
+            format!("nothing was dropped, because {objection}"),
+        ));
     }
     let record = match verdict {
         None => return Ok(()),

@@ -93,7 +93,7 @@ pub(super) async fn read<DB: TransactionStore>(
         SELECT EXISTS (SELECT 1 FROM handstamp.predecessors WHERE consumer = $1 AND "group" IS NOT NULL),
                EXISTS (SELECT 1 FROM handstamp.predecessors WHERE consumer = $1),
                EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE consumer = $1 AND outcome = 'dropped'),
-               EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE consumer = $1 AND erased_at > closed_at)"#)
+               EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE consumer = $1 AND erased_at > closed_at AND outcome <> 'corrected')"#)
     .bind(consumer.id.0)
     .fetch_one(connection)
     .timed::<DB>(READING)

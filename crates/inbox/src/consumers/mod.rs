@@ -3,6 +3,7 @@
 mod bookmarks;
 pub mod import;
 pub mod key_history;
+pub mod merge;
 pub mod old_table;
 pub mod pauses;
 pub mod pending;
@@ -213,7 +214,12 @@ pub async fn release<DB: TransactionStore>(pool: &Pool<DB>, name: &str) -> Resul
 /// outcomes; `Environment` or `CommitUnknown`.
 pub async fn rename<DB: TransactionStore>(pool: &Pool<DB>, old: &str, new: &str) -> Result<(), Failure> {
     if list(pool).await?.iter().any(|consumer| consumer.name == new) {
-        let text = format!("consumer `{new}` already exists; choose another name");
+        let text = format!(
+            "consumer `{new}` already exists; choose another name or, if it is this job handler under a new name, run \
+             `handstamp consumers merge {} {}`",
+            in_shell(old),
+            in_shell(new)
+        );
         return Err(Failure::new(FailureKind::Configuration, text));
     }
     edit(pool, old, Edit::Name(new)).await

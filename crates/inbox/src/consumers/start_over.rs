@@ -6,7 +6,7 @@ use sqlx::Pool;
 use super::progress::moves::begin_long;
 use super::progress::{TrackedPartition, write_reset};
 use super::switches;
-use crate::db::{Consumer, Syntax, Timed as _, audit, sql};
+use crate::db::{Consumer, Syntax, Timed as _, acquire, audit, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
 use crate::waiting::transitions;
@@ -97,4 +97,33 @@ pub async fn start_over<DB: TransactionStore>(
     }
     transaction.commit().await?;
     Ok(Deleted { keys: keys.unsigned_abs(), rows: rows.unsigned_abs() })
+}
+
+/// Moves a consumer to these offsets, and deletes nothing. Its workers can keep running.
+pub async fn rewind<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    starts: &[(TrackedPartition, i64)],
+) -> Result<(), Failure> {
+    let mut transaction = begin_long(pool).await?;
+    for (partition, next) in starts {
+        write_reset::<DB>(
+            transaction.connection(),
+            ACTION,
+            consumer,
+            partition,
+            *next,
+            &ProcessedOffsets::default(),
+        )
+        .await?;
+    }
+    transaction.commit().await
+}
+
+/// Returns whether a consumer was registered over a day ago.
+pub async fn is_established<DB: TransactionStore>(pool: &Pool<DB>) -> Result<bool, Failure> {
+    sql("SELECT EXISTS (SELECT 1 FROM handstamp.consumers WHERE registered_at < {now + -86400})")
+        .fetch_one(&mut *acquire(pool).await?)
+        .timed::<DB>(STEP)
+        .await
 }

@@ -48,7 +48,7 @@ macro_rules! from_first_column {
     )*};
 }
 
-from_first_column!(bool, i16, i32, i64, Option<i64>, String);
+from_first_column!(bool, i16, i32, i64, Option<i64>, String, Vec<u8>);
 
 impl<A: Column, B: Column> FromRow for (A, B) {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {

@@ -49,7 +49,7 @@ pub async fn find<DB: TransactionStore>(
         -- :ids, :consumer, :reason, :topic, :event_key, :message_key, :named_key, :closed_for, :tenant, :named_tenant
         SELECT d.id, d.closed_at IS NOT NULL
         FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
-        WHERE d.erased_at IS NULL AND (:ids::int8[] = {empty} OR d.id {in :ids})
+        WHERE d.erased_at IS NULL AND (:ids::int8[] = {empty} OR d.id {in :ids} OR d.outcome = 'corrected' AND d.version {in :ids})
           AND (:consumer::text IS NULL OR c.name = :consumer) AND (:reason::text IS NULL OR d.reason = :reason)
           AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic)
           AND (:event_key::bytea IS NULL OR d.event_key = :event_key)

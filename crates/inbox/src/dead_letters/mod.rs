@@ -1,7 +1,8 @@
-//! What operators do with messages that have failed: list, replay, drop, copy and erase them.
+//! What operators do with messages that have failed: list, replay, correct, drop, copy and erase them.
 
 pub mod bulk_replay;
 pub mod copies;
+pub mod corrections;
 pub mod crashes;
 pub mod erasure;
 pub mod failure_jobs;
@@ -10,6 +11,7 @@ pub mod held_keys;
 pub mod replay_plan;
 pub mod replays;
 pub mod rereads;
+pub mod search;
 pub mod sequences;
 pub mod unattended;
 

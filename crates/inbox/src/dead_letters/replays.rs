@@ -20,7 +20,7 @@ use crate::compact::CollectTree as _;
 use crate::db::{
     ConsumerId, Fragments, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds, sql,
 };
-use crate::failure::{Failure, FailureKind, Reason};
+use crate::failure::{Failure, FailureKind, Reason, unless_denied};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use crate::waiting::tenants::{self, OF_TENANT};
 use crate::waiting::transitions::HOLDS;
@@ -279,7 +279,16 @@ pub async fn request_limited<DB: TransactionStore>(
     limits: ReplayLimits,
 ) -> Result<ReplayPlan, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
+    let plan = request_on::<DB>(transaction.connection(), selection, limits).await?;
+    transaction.commit().await.map(|()| plan)
+}
+
+/// The same in an open transaction.
+pub(super) async fn request_on<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+    limits: ReplayLimits,
+) -> Result<ReplayPlan, Failure> {
     let (mut plan, open) = planned::<DB>(connection, selection, limits).await?;
     plan.limit(limits.count);
     let (taking, keys) = plan.taking(&open, limits.rate.is_some());
@@ -295,7 +304,6 @@ pub async fn request_limited<DB: TransactionStore>(
         return Err(refused(&cause));
     }
     if plan.letters.is_empty() {
-        transaction.commit().await?;
         return Ok(plan);
     }
     transitions::end_backoffs::<DB>(connection, &plan.letters).await?;
@@ -310,7 +318,6 @@ pub async fn request_limited<DB: TransactionStore>(
         transitions::confirm_calls::<DB>(connection, &plan.letters).await?;
     }
     record::<DB>(connection, "dlq replay", selection, &plan.letters).await?;
-    transaction.commit().await?;
     Ok(plan)
 }
 
@@ -499,12 +506,45 @@ pub async fn preview_drop<DB: TransactionStore>(
     transaction.commit().timed::<DB>(step).await.map(|()| ids)
 }
 
+/// Returns why a drop of these rows would be refused, as far as the role can tell.
+pub async fn drop_objection<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    ids: &[i64],
+    verdict: Option<Verdict>,
+) -> Result<Option<String>, Failure> {
+    let step = "reading the dead letters";
+    let mut transaction = begin_reading(pool).await.map_err(|error| Failure::environment(step, error))?;
+    let objection = unless_denied(calls::objection::<DB>(&mut transaction, ids, verdict).await)?;
+    transaction.rollback().timed::<DB>(step).await.map(|()| objection.flatten())
+}
+
+/// Returns those of these rows that have never failed, and only wait for another.
+pub async fn only_waiting<DB: TransactionStore>(pool: &Pool<DB>, ids: &[i64]) -> Result<Vec<i64>, Failure> {
+    waiting_ids::<DB>(&mut *acquire(pool).await?, ids).await
+}
+
+async fn waiting_ids<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql("SELECT id FROM handstamp.dead_letters WHERE id {in $1} AND (reason IN ('blocked', 'early')) IS TRUE ORDER BY id")
+        .bind_list(ids)
+        .fetch_all(connection)
+        .timed::<DB>("reading the dead letters")
+        .await
+}
+
+/// A selection without ids or a reason leaves the rows that only wait.
 async fn droppable<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
     verdict: Option<Verdict>,
 ) -> Result<Vec<i64>, Failure> {
     let mut ids = open_ids::<DB>(connection, selection, i64::MAX).await?;
+    if selection.letters.is_empty() && selection.reason.is_none() {
+        let waiting = waiting_ids::<DB>(connection, &ids).await?;
+        ids.retain(|id| waiting.binary_search(id).is_err());
+    }
     // After a call that acted, its copies are duplicates.
     if verdict != Some(Verdict::Acted) {
         ids.extend(final_answers::later_copies::<DB>(connection, &ids).await?);

@@ -73,6 +73,28 @@ pub async fn forget<DB: TransactionStore>(
     // Lock the sweep record first, as a sweep does, to avoid a deadlock.
     let record = pruning::lock_sweep::<DB>(connection, id).await?;
     // Delete before reading dead letters: from here on, no worker parks a message because of this key.
+    let processed_at = delete::<DB>(connection, id, key.stored, record.as_ref()).await?;
+    let letters = letters::<DB>(connection, id, key.stored).await?;
+    let status = KeyStatus { processed_at, letters };
+    let processed_at = status.check_deletable(consumer, key.name)?;
+    let details = json!({
+        "key": key.name,
+        "stored": key.hex,
+        "stamped_at": processed_at.unix(),
+        "reason": reason,
+    });
+    audit::record::<DB>(connection, "forget", Some(consumer), &details).await?;
+    transaction.commit().await?;
+    Ok(processed_at)
+}
+
+/// Deletes a key and its result, and returns when it was claimed. The transaction has locked the sweep `record`.
+pub(crate) async fn delete<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    id: ConsumerId,
+    key: &[u8],
+    record: Option<&SweepRecord>,
+) -> Result<Option<ProcessedAt>, Failure> {
     let deleted: Vec<ProcessedAt> = sql("
         WITH plain AS (
             DELETE FROM handstamp.inbox WHERE consumer = $1 AND key = $2 RETURNING at
@@ -87,26 +109,15 @@ pub async fn forget<DB: TransactionStore>(
          DELETE FROM handstamp.results WHERE consumer = $1 AND event_key = $2",
     )
     .bind(id.0)
-    .bind(key.stored)
+    .bind(key)
     .fetch_all(connection)
     .timed::<DB>("deleting a key")
     .await?;
-    let letters = letters::<DB>(connection, id, key.stored).await?;
-    let status = KeyStatus { processed_at: deleted.first().copied(), letters };
-    let processed_at = status.check_deletable(consumer, key.name)?;
+    let processed_at = deleted.first().copied();
     // If this was the oldest key that the last sweep left, the next sweep must not report it as missing.
-    if let Some(record) = record.filter(|record| record.oldest == Some(processed_at)) {
-        let record = SweepRecord { oldest: None, ..record };
-        pruning::write_sweep::<DB>(connection, id, &record).await?;
+    if let Some(record) = record.filter(|record| processed_at.is_some() && record.oldest == processed_at) {
+        pruning::write_sweep::<DB>(connection, id, &SweepRecord { oldest: None, ..record.clone() }).await?;
     }
-    let details = json!({
-        "key": key.name,
-        "stored": key.hex,
-        "stamped_at": processed_at.unix(),
-        "reason": reason,
-    });
-    audit::record::<DB>(connection, "forget", Some(consumer), &details).await?;
-    transaction.commit().await?;
     Ok(processed_at)
 }
 

@@ -6,6 +6,7 @@ mod horizon;
 mod lease;
 pub mod lookup;
 mod pass;
+pub mod reapply;
 mod redelivery;
 pub mod result_erasure;
 pub mod results;

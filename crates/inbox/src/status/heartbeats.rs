@@ -54,6 +54,9 @@ pub struct WorkerStatus {
     /// Its handler's `when` filter, only for comparison with other workers'. `None` unless a worker runs the handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
+    /// Set if its handler can apply an event again once the key is deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reapply: Option<ReapplyTerms>,
     /// Its executable's hash, once a dead letter waits for another build.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build: Option<i64>,
@@ -67,6 +70,14 @@ pub struct WorkerStatus {
     /// The Unix time up to which each of the consumer's queues was processed. If this heartbeat survives, so did that work.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub caught_up: BTreeMap<String, i64>,
+}
+
+/// What an operator who applies a handler's events again must know about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct ReapplyTerms {
+    pub has_filter: bool,
+    /// Whether it can submit jobs or publish events, whose ids depend on their order.
+    pub has_outputs: bool,
 }
 
 /// A partition in a [`WorkerStatus`].

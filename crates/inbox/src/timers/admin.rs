@@ -36,6 +36,8 @@ pub struct TimerFilter {
     /// The job key or message key.
     pub key: Option<String>,
     pub tenant: Option<String>,
+    /// The id of its job or event.
+    pub event_id: Option<String>,
     /// The topic of an event.
     pub topic: Option<String>,
     pub overdue_only: bool,
@@ -170,7 +172,8 @@ pub async fn cancel<DB: VersionStore>(
 
 /// Selects a page of the timers that fire once, and of those that repeat.
 const PAGE: &str = "
-    -- :ids, :name, :consumer, :key, :named_key, :topic, :within_ms, :after_ms, :after_id, :limit, :tenant, :named_tenant
+    -- :ids, :name, :consumer, :key, :named_key, :topic, :within_ms, :after_ms, :after_id, :limit, :tenant, :named_tenant,
+    -- :event_id
     SELECT * FROM ({select due_ms, <, NULL::text AS schedule}) AS page
     UNION ALL SELECT * FROM ({select next_ms, =, schedule}) AS page
     ORDER BY fires_ms, id LIMIT :limit";
@@ -183,6 +186,7 @@ const SELECT: Fragments = &[(
      FROM handstamp.timers t WHERE {is_named} AND due_ms {compared} {repeats}
        AND (:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
        AND (:key::bytea IS NULL OR message_key IN (:key, :named_key)) AND {is_timer_of_tenant}
+       AND (:event_id::text IS NULL OR event_id = :event_id)
        AND (:topic::text IS NULL OR (topic = :topic AND consumer = 0))
        AND {fires} <= {unix_ms} + :within_ms AND ({fires}, id) > (:after_ms, :after_id)
      ORDER BY {fires}, id LIMIT :limit",
@@ -234,6 +238,7 @@ async fn page<DB: TransactionStore>(
             .bind(i64::from(limit))
             .bind(tenant)
             .bind(named_tenant)
+            .bind(&filter.event_id)
             .fetch_all(&mut *transaction)
             .await?;
         transaction.commit().await.map(|()| timers)

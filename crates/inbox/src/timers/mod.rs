@@ -17,7 +17,7 @@ mod write;
 pub use self::backdate::backdate;
 pub(crate) use self::bulk::{TimerChange, change_all};
 pub use self::fire::{DueTimers, fire, oldest_due};
-pub use self::run_now::{contents, run_now};
+pub use self::run_now::{contents, run_now, run_period};
 pub use self::timing::TimerName;
 pub use self::write::postpone;
 pub(crate) use self::write::{cancel, set};

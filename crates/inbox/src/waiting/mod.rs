@@ -46,6 +46,9 @@ pub const DUPLICATE: &str = "duplicate";
 /// The outcome of a dead letter that an operator dropped.
 pub const DROPPED: &str = "dropped";
 
+/// The header of a message whose payload an operator has replaced.
+pub const CORRECTED: &str = "handstamp_corrected";
+
 /// The `replay_error` of a dead letter whose replay was cancelled or cut off by a limit. It is a state, stored as
 /// text: a `blocked` dead letter that has it is not replayed automatically after its predecessor.
 pub const STOPPED: &str = "stopped by an operator";

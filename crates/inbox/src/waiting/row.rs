@@ -144,6 +144,12 @@ impl WaitingRow {
         self.headers.get_all(Period::DUE).next().is_some()
     }
 
+    /// Returns whether an operator has replaced its payload.
+    #[must_use]
+    pub fn is_corrected(&self) -> bool {
+        self.headers.get_all(super::CORRECTED).next().is_some()
+    }
+
     /// Returns the id that `submit` returned, unless it is no job or was erased.
     #[must_use]
     pub fn job_id(&self) -> Option<&str> {

@@ -43,6 +43,8 @@ pub struct Heartbeat<DB: Store> {
     pub caveats: BTreeMap<&'static str, Vec<Caveat>>,
     /// The `when` filter of each consumer, by its name.
     pub filters: BTreeMap<&'static str, String>,
+    /// The consumers that can apply an event again.
+    pub reappliable: BTreeMap<&'static str, heartbeats::ReapplyTerms>,
     pub lost_commits: LostCommitCheck,
 }
 
@@ -66,6 +68,7 @@ impl<DB: Store> Heartbeat<DB> {
             probes_database: false,
             caveats: BTreeMap::new(),
             filters: BTreeMap::new(),
+            reappliable: BTreeMap::new(),
             lost_commits: LostCommitCheck::default(),
         }
     }
@@ -84,6 +87,7 @@ impl<DB: Store> Heartbeat<DB> {
                         host: self.host.clone(),
                         caveats: self.caveats.get(scope.name).cloned().unwrap_or_default(),
                         filter: self.filters.get(scope.name).map(truncate),
+                        reapply: self.reappliable.get(scope.name).copied(),
                         build: executable::known().map(|build| build.0),
                         sequence,
                         caught_up: self.lost_commits.caught_up(scope.id),

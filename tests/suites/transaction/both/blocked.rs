@@ -118,6 +118,8 @@ async fn a_key_resumes_when_its_last_dead_letter_closes() {
         "the second is still open"
     );
     let rest = Selection { consumer: Some("ByKey".into()), ..Selection::default() };
+    assert!(replays::drop_letters(&database.pool, &rest).await.unwrap().ids.is_empty(), "they only wait");
+    let rest = Selection { reason: Some("blocked".into()), ..rest };
     assert_eq!(replays::drop_letters(&database.pool, &rest).await.unwrap().ids.len(), 2);
     assert_eq!(assigned.run(&by_key, &event("a4", "a", 3)).await.unwrap(), Applied);
     assert_eq!(assigned.run(&by_key, &event("a1", "a", 0)).await.unwrap(), AlreadyParked, "dropped for good");

@@ -57,6 +57,9 @@ pub(super) async fn execute_once<DB: Store>(
     };
     let mut members: Vec<_> =
         messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, batch)).collect();
+    for (row, decoded) in batch.waiting().into_iter().flat_map(|waiting| &waiting.rows).zip(&mut members) {
+        row.original.iter().for_each(|original| original.check(decoded));
+    }
     if spec.format.is_some() || spec.reads_protobuf {
         let checked = Box::pin(handler.record_types.check(spec, connections, batch, &mut members));
         checked.await.map_err(BatchFailure::elsewhere)?;

@@ -291,9 +291,12 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 }
 
+/// Begins the error of an attempt that found an open call, and made none.
+pub(super) const UNKNOWN_OUTCOME: &str = "the outcome of an earlier external call is unknown";
+
 fn unknown_outcome(idempotency_key: &str) -> Failure {
     let text = format!(
-        "the outcome of an earlier external call is unknown; look up idempotency key `{idempotency_key}` at \
+        "{UNKNOWN_OUTCOME}; look up idempotency key `{idempotency_key}` at \
          the provider, then use `handstamp dlq replay` to call again, or `handstamp dlq drop` with `--acted` or \
          `--not-acted`"
     );

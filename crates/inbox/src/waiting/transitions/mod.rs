@@ -26,6 +26,7 @@ mod failure_job;
 mod hold;
 mod job;
 mod lease;
+mod repair;
 mod replay;
 
 pub(crate) use arrival::*;
@@ -37,4 +38,5 @@ pub use failure_job::*;
 pub use hold::*;
 pub(crate) use job::*;
 pub use lease::*;
+pub(crate) use repair::*;
 pub use replay::*;

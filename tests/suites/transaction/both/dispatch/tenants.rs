@@ -217,7 +217,7 @@ async fn two_tenants_equal_messages_never_merge() {
         record("live", conn).await
     }
 
-    #[idempotent(consumer = "stored", key = header("event_id"), tenant = header("tenant"), mode = stored, batch = 10)]
+    #[idempotent(consumer = "stored", key = header("event_id"), tenant = header("tenant"), mode = stored, workers = 1, batch = 10)]
     async fn stored(conn: &mut Connection) -> sqlx::Result<()> {
         record("stored", conn).await
     }
@@ -240,7 +240,7 @@ async fn two_tenants_equal_messages_never_merge() {
     );
     let of_tenants = "{dead_letters} WHERE closed_at IS NULL AND tenant IS NOT NULL";
     until_count(&database, &format!("{of_tenants} AND reason = 'collision'"), 2).await;
-    until_count(&database, &format!("{of_tenants} AND source = 'failing'"), 2).await;
+    until_count(&database, &format!("{of_tenants} AND reason IN ('decode', 'blocked')"), 2).await;
     worker.stop().await.unwrap();
     assert_eq!(effects(&database).await.len(), 2);
 }
