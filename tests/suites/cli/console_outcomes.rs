@@ -107,7 +107,9 @@ async fn slips_get_a_page_that_helps() {
     let database = populated().await;
     let role = Role::create(&database).await;
     let name = &role.name;
-    execute(database.pool(), format!("GRANT USAGE ON SCHEMA handstamp TO {name}; GRANT SELECT ON ALL TABLES IN SCHEMA handstamp TO {name}")).await;
+    for privilege in ["USAGE ON SCHEMA", "SELECT ON ALL TABLES IN SCHEMA"] {
+        execute(database.pool(), format!("GRANT {privilege} handstamp TO {name}")).await;
+    }
     let console = ConsoleServer::start(&role.url(), &["--token", "sesame"]).await;
     let from_list = format!("Referer: http://{}/letters?reason=rejected\r\n", console.address);
     let signed_in = format!("{}{from_list}", console.cookie);
