@@ -9,8 +9,8 @@ use crate::script::Behaviour::{Reject, Succeed};
 use crate::service::{Entry, Letter, Service};
 use crate::variant::{endpoint, variant};
 
-/// Commands that only read, or that act on the schema, the outbox, a new name, a predecessor, a whole consumer or one timer, whichever path wrote an event.
-const INDEPENDENT: [&str; 29] = [
+/// Commands that only read, or that act on the schema, the outbox, a new name, a predecessor, a whole consumer, a topic, one dead letter or one timer, whichever path wrote an event.
+const INDEPENDENT: [&str; 33] = [
     "completions",
     "console",
     "consumers admit",
@@ -18,6 +18,8 @@ const INDEPENDENT: [&str; 29] = [
     "consumers import",
     "consumers start-over",
     "consumers list",
+    "consumers merge",
+    "dlq correct",
     "dlq held",
     "dlq list",
     "dlq show",
@@ -33,9 +35,11 @@ const INDEPENDENT: [&str; 29] = [
     "outbox show",
     "progress list",
     "publish",
+    "reapply",
     "relay",
     "seen",
     "stats",
+    "tenants",
     "timers list",
     "timers run",
     "timers show",

@@ -8,7 +8,7 @@ use handstamp_tests::{eventually, reached};
 use serde_json::{Value, json};
 use sqlx::Postgres;
 
-use crate::fixture::{Broker, SOON};
+use crate::fixture::{Broker, SOON, WATCH};
 use crate::script::Behaviour::{Fail, Hang, Reject, Succeed};
 use crate::script::{Event, Script};
 use crate::service::{Entry, Letter, Service};
@@ -62,6 +62,8 @@ table! {
     isolation: "isolation", variant!(h(isolation = serializable)), Some(endpoint!(h(isolation = serializable))), is_serializable;
     around: "around", variant!(h(around = set_tenant)), Some(endpoint!(h(around = set_tenant))), runs_the_hook;
     forward: "forward", variant!(h(forward = ["tenant"])), Some(endpoint!(h(forward = ["tenant"]))), forwards;
+    tenant: "tenant", variant!(h(tenant = json("/type"))), Some(endpoint!(h(tenant = header("tenant")))), passes_its_tenant_on;
+    per_tenant: "per_tenant", variant!(h(tenant = json("/type"), mode = stored, per_tenant(running = 1))), None, runs_one_of_a_tenant;
     mode_stored: "mode", variant!(h(mode = stored)), None, runs_two_at_once;
     mode_upsert: "mode", variant!(h(key = content_hash, mode = upsert("a test"))), None, applies_each_change;
     workers: "workers", variant!(h(workers = 2)), None, runs_two_at_once;
@@ -334,6 +336,19 @@ async fn runs_the_hook(service: &mut Service) {
 
 async fn forwards(service: &mut Service) {
     leaves_row(service, "handstamp.sink_outbox WHERE position('north' IN headers) > 0").await;
+}
+
+async fn passes_its_tenant_on(service: &mut Service) {
+    leaves_row(service, "handstamp.sink_outbox WHERE position('tenant' IN headers) > 0").await;
+}
+
+async fn runs_one_of_a_tenant(service: &mut Service) {
+    let slow = send(service, None, Hang).await;
+    service.until_called(&slow, 1).await;
+    let next = send(service, None, Succeed).await;
+    tokio::time::sleep(WATCH).await;
+    assert_eq!(service.calls(&next), 0);
+    service.fixture.script.set_all(Succeed);
 }
 
 async fn runs_two_at_once(service: &mut Service) {
