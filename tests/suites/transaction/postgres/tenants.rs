@@ -26,7 +26,7 @@ struct Provider {
 }
 
 #[idempotent(
-    consumer = "charges", key = job_id, tenant = header("tenant"), effect = lease("1 second"), on_unknown = retry,
+    consumer = "charges", key = job_id, tenant = header("tenant"), effect = lease("2 minutes"), on_unknown = retry,
     timeout = "5 minutes"
 )]
 async fn charge(
@@ -95,8 +95,8 @@ impl Shop {
         for mut process in self.processes.drain(..) {
             process.kill().await;
         }
-        let expire =
-            "UPDATE {dead_letters} SET replay_at = now(), taken = 0 WHERE taken > 0; DELETE FROM calls";
+        let expire = "UPDATE {dead_letters} SET replay_at = now(), taken = 0 WHERE taken > 0;
+                      UPDATE {leases} SET locked_until = NULL; DELETE FROM calls";
         execute(&self.database, expire).await;
         self.settings = serde_json::to_string(&(self.database.name(), large_takes, limits)).unwrap();
         self.start_process();
