@@ -3,12 +3,11 @@
 use anyhow::Context as _;
 use handstamp::{EventId, KafkaConfigError, Message, WorkerError, apply, idempotent};
 use handstamp_inbox::failure::Failure;
-use handstamp_tests::{Record, Running};
+use handstamp_tests::{Logs, Record, Running};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
 use crate::fixture::WorkerFixture;
-use crate::logs::Logs;
 
 #[test]
 fn main_prints_errors_as_messages() {

@@ -4,12 +4,11 @@ use std::future::pending;
 
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{BoxError, EventId, FailureKind, Inbox, Notice, WorkerError, idempotent};
-use handstamp_tests::Running;
+use handstamp_tests::{Logs, Running};
 use sqlx::Postgres;
 
 use crate::credit::write_effect;
 use crate::fixture::{SOON, WorkerFixture, event};
-use crate::logs::Logs;
 
 /// Writes, and then goes wrong in the way that the event is called.
 #[idempotent(consumer = "misbehaving", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "200ms")]

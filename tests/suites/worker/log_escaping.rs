@@ -2,11 +2,10 @@
 
 use handstamp::{BoxError, Notice, Text, idempotent};
 use handstamp_inbox::dead_letters::{Selection, replays};
-use handstamp_tests::{Record, Running};
+use handstamp_tests::{Logs, Record, Running};
 use sqlx::PgConnection;
 
 use crate::fixture::{SOON, WorkerFixture};
-use crate::logs::Logs;
 
 #[idempotent(consumer = "echo-parks", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 async fn parks(Text(payload): Text, connection: &mut PgConnection) -> Result<(), BoxError> {

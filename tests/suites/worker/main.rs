@@ -26,7 +26,6 @@ mod idle;
 mod installation;
 mod isolation;
 mod log_escaping;
-mod logs;
 mod no_progress;
 mod offset_first;
 mod order;

@@ -4,12 +4,11 @@ use std::iter::repeat_n;
 
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{BoxError, EventId, Headers, Json, idempotent, reject};
-use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, reached};
+use handstamp_tests::{Logs, Record, Running, TestTopic, eventually, kafka_brokers, reached};
 use sqlx::PgConnection;
 
 use crate::credit::{credit, write_effect};
 use crate::fixture::{SOON, WorkerFixture, count, event, event_id, events};
-use crate::logs::Logs;
 
 const NOT_TEXT: &[u8] = b"\xc3\x28";
 

@@ -2,13 +2,12 @@
 
 use handstamp::Disposition::{self, Applied, Duplicate, Filtered, Parked, Skipped, Stale};
 use handstamp::{CloudEvent, EventId, Json, MessageKey, WorkerBuilder, idempotent};
-use handstamp_tests::{Record, Running};
+use handstamp_tests::{Logs, Record, Running};
 use serde_json::{Value, json};
 use sqlx::{PgConnection, Postgres};
 
 use crate::credit::write_effect;
 use crate::fixture::{WorkerFixture, count};
-use crate::logs::Logs;
 
 type Consume = fn(WorkerBuilder<Postgres, ()>, &str) -> WorkerBuilder<Postgres, ()>;
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use handstamp::{EventId, Kafka, Notice, Worker, WorkerBuilder, idempotent};
-use handstamp_tests::{Running, TestDatabase, TestTopic, kafka_brokers, unique};
+use handstamp_tests::{Logs, Running, TestDatabase, TestTopic, kafka_brokers, unique};
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::RDKafkaRespErr;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::credit::{credit, write_effect};
 use crate::fixture::{SOON, WorkerFixture, event};
-use crate::logs::Logs;
 
 /// Another handler that says it is `credits`.
 #[idempotent(consumer = "credits", key = header("event_id"))]

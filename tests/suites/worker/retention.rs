@@ -8,13 +8,12 @@ use handstamp::{BoxError, EventId, Json, Notice, WorkerBuilder, WorkerError, ide
 use handstamp_inbox::consumers::progress;
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::retention;
-use handstamp_tests::{Record, Running, TestTopic, eventually};
+use handstamp_tests::{Logs, Record, Running, TestTopic, eventually};
 use sqlx::{Connection as _, PgConnection, Postgres};
 use uuid::{NoContext, Timestamp, Uuid};
 
 use crate::credit::{pass, write_effect};
 use crate::fixture::{SOON, WorkerFixture, count, event, event_id, events};
-use crate::logs::Logs;
 
 /// What a message asks of `forgetful`.
 #[derive(Debug, serde::Deserialize)]

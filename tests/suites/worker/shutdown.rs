@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use handstamp::Disposition::Applied;
-use handstamp_tests::{ChildProcess, Proxy, Running, Signal};
+use handstamp_tests::{ChildProcess, Logs, Proxy, Running, Signal};
 
 use crate::credit::credit;
 use crate::fixture::{SOON, WorkerFixture, count, event, event_id, events};
 use crate::gate::{Gate, gated};
-use crate::logs::Logs;
 
 #[tokio::test]
 async fn a_clean_shutdown_under_load_redelivers_nothing() {

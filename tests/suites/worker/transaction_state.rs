@@ -1,11 +1,10 @@
 //! Batched handlers that keep state in their transaction get the results of one transaction per message.
 
 use handstamp::{BoxError, Effects, Inbox, Json, idempotent};
-use handstamp_tests::{Record, Running};
+use handstamp_tests::{Logs, Record, Running};
 use sqlx::{AssertSqlSafe, Postgres};
 
 use crate::fixture::{WorkerFixture, event_id};
-use crate::logs::Logs;
 
 const STORE_RESULT: &str = "store a result";
 

@@ -5,10 +5,8 @@ use std::time::Duration;
 use handstamp::testing::register;
 use handstamp::{Job, Outbox, Store, Timer, Warning, Worker, idempotent};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Running, TestDatabase, eventually};
+use handstamp_tests::{Logs, Running, TestDatabase, eventually};
 use sqlx::{PgConnection, PgPool, Pool, SqliteConnection, SqlitePool};
-
-use crate::logs::Logs;
 
 const SUBMITTED: &str = "submitted a job that no running worker handles";
 

@@ -6,12 +6,11 @@ use anyhow::ensure;
 use handstamp::{Health, Kafka, Warning, Worker, WorkerBuilder, idempotent};
 use handstamp_ops::Intervals;
 use handstamp_tests::{
-    ForeignMember, Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers, reached, unique,
+    ForeignMember, Logs, Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers, reached, unique,
 };
 use sqlx::{PgConnection, Postgres};
 
 use crate::command::{cli, findings};
-use crate::logs::Logs;
 
 const PATIENCE: Duration = Duration::from_mins(3);
 const UNREAD: &str = "no worker of this database reads";

@@ -5,12 +5,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use handstamp::{Job, Kafka, Outbox, Warning, Worker, idempotent};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Running, TestDatabase, TestTopic, eventually, kafka_brokers, reached, unique};
+use handstamp_tests::{Logs, Running, TestDatabase, TestTopic, eventually, kafka_brokers, reached, unique};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool};
 
 use crate::command::{cli, findings};
 use crate::fixture::SOON;
-use crate::logs::Logs;
 
 #[idempotent(consumer = "unsent", key = header("event_id"))]
 async fn job(conn: &mut PgConnection) -> sqlx::Result<()> {

@@ -1,12 +1,16 @@
+//! Captures the logs of a test.
+
 use std::cell::RefCell;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp_tests::eventually;
+
+use crate::eventually;
 
 /// What is logged on this thread. The tasks of a `#[tokio::test]` all run on it.
+#[derive(Debug)]
 pub struct Logs(Lines);
 
 type Lines = Arc<Mutex<Vec<u8>>>;
@@ -17,6 +21,7 @@ thread_local! {
 
 impl Logs {
     /// Listens until dropped.
+    #[must_use]
     pub fn capture() -> Self {
         // One subscriber for all: of several that come and go, tracing may ask the wrong one whether
         // anybody is interested, and remember its answer.
@@ -28,6 +33,7 @@ impl Logs {
     }
 
     /// The lines that have `text` in them.
+    #[must_use]
     pub fn with(&self, text: &str) -> Vec<String> {
         let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let lines = String::from_utf8_lossy(&lines);
