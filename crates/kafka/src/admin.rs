@@ -10,6 +10,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use uuid::Uuid;
 
 use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
+use super::faults::explained;
 use super::metadata::{self, cluster_id, lookup_client, missing, partitions};
 use super::{Kafka, ffi};
 use handstamp_core::partition::TrackedPartition;
@@ -78,8 +79,9 @@ impl Admin {
             return Ok(None);
         };
         numbers.sort_unstable();
-        let failed =
-            |what: &str, error: &dyn Display| format!("cannot read {what} of topic `{topic}`: {error}");
+        let failed = |what: &str, error: &dyn Display| {
+            explained(&self.kafka, &[topic], &[], format!("cannot read {what} of topic `{topic}`: {error}"))
+        };
         let cluster =
             cluster_id(&self.client, Some(topic)).map_err(|error| failed("the cluster id", &error))?;
         let ids = ffi::topic_ids(&self.client, &[topic], REQUEST_TIMEOUT)
@@ -100,7 +102,9 @@ impl Admin {
 
     /// Creates a topic unless it exists.
     pub async fn create_topic(&self, topic: &str, partitions: i32) -> Result<(), String> {
-        let failed = |error: &dyn Display| format!("cannot create topic `{topic}`: {error}");
+        let failed = |error: &dyn Display| {
+            explained(&self.kafka, &[], &[], format!("cannot create topic `{topic}`: {error}"))
+        };
         // This diagnoses connection failures, and an existing topic then needs no CREATE ACL.
         let metadata = metadata::fetch(&self.kafka, &self.client, Some(topic))?;
         if metadata.topics().iter().any(|found| found.name() == topic && found.error().is_none()) {
@@ -108,7 +112,9 @@ impl Admin {
         }
         let client = Client::admin(&self.kafka).map_err(|error| failed(&error))?;
         let wanted = NewTopic::new(topic, partitions, TopicReplication::Fixed(-1));
-        let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
+        let options = AdminOptions::new()
+            .request_timeout(Some(REQUEST_TIMEOUT * 2))
+            .operation_timeout(Some(REQUEST_TIMEOUT));
         let created = client.create_topics([&wanted], &options).await.map_err(|error| failed(&error))?;
         match created.into_iter().next() {
             None | Some(Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => Ok(()),
@@ -136,7 +142,10 @@ impl Admin {
         }
         let list = self.client.committed_offsets(list, REQUEST_TIMEOUT).map_err(|error| {
             // Without an ACL on the group, the client finds no coordinator and the request only times out.
-            metadata::drain_errors(&self.client).map_or_else(|| failed(&error), |denial| failed(&denial))
+            match metadata::drain_errors(&self.client) {
+                Some(denial) => failed(&denial),
+                None => explained(&self.kafka, &[], &[&self.group], failed(&error)),
+            }
         })?;
         let mut committed = BTreeMap::new();
         for element in list.elements() {

@@ -8,6 +8,7 @@ use rdkafka::error::RDKafkaErrorCode;
 
 use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
+use super::faults::explained;
 use super::metadata::{fetch, lookup_client, unauthorized};
 use super::settings::settings;
 use super::{Kafka, LookupError, ffi};
@@ -23,6 +24,11 @@ impl MetadataClient {
         kafka.check().map_err(|error| error.to_string())?;
         let admin = Client::admin(kafka).map_err(|error| error.to_string())?;
         Ok(Self { kafka: kafka.clone(), client: lookup_client(kafka, None)?, admin })
+    }
+
+    /// Returns the text of a failed request's error about a group, followed by the cluster's faults.
+    pub fn explain(&self, group: &str, error: &LookupError) -> String {
+        explained(&self.kafka, &[], &[group], error)
     }
 
     /// The ids of the brokers.

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use rdkafka::ClientContext;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::{ClientContext, Statistics};
 
 /// How long a failure counts as current. librdkafka repeats a lasting one every 30 seconds.
 const MAX_AGE: Duration = Duration::from_secs(40);
@@ -19,6 +19,8 @@ pub(super) struct Diagnostics(Arc<Mutex<Failures>>);
 struct Failures {
     rejection: Option<(Instant, String)>,
     disconnect: Option<(Instant, String)>,
+    /// The ids and addresses of the brokers that the cluster has named, if the client has statistics.
+    advertised: Vec<(i32, String)>,
 }
 
 impl Diagnostics {
@@ -30,6 +32,11 @@ impl Diagnostics {
     /// Returns the latest connection failure of any kind, preferring a rejection.
     pub(super) fn cause(&self) -> Option<String> {
         self.rejection().or_else(|| current(self.lock().disconnect.as_ref()))
+    }
+
+    /// Returns the brokers that the client has learned of, even if none of its own requests was answered.
+    pub(super) fn advertised(&self) -> Vec<(i32, String)> {
+        self.lock().advertised.clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, Failures> {
@@ -79,6 +86,15 @@ impl ClientContext for Diagnostics {
                 Some(text) => self.lock().rejection = Some((Instant::now(), text)),
                 None => self.lock().disconnect = Some((Instant::now(), reason.to_owned())),
             }
+        }
+    }
+
+    fn stats(&self, statistics: Statistics) {
+        let brokers = statistics.brokers.into_values().filter(|broker| broker.source == "learned");
+        let brokers: Vec<_> = brokers.map(|broker| (broker.nodeid, broker.nodename)).collect();
+        // The client forgets brokers that it cannot reach.
+        if !brokers.is_empty() {
+            self.lock().advertised = brokers;
         }
     }
 

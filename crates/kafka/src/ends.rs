@@ -1,11 +1,13 @@
 //! Fetches end offsets, from which sweeps determine when a consumer last caught up.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use rdkafka::consumer::Consumer as _;
 use uuid::Uuid;
 
 use super::client::{LookupClient, REQUEST_TIMEOUT};
+use super::faults::explained;
 use super::metadata::{cluster_id, lookup_client, partitions};
 use super::{Kafka, ffi};
 use handstamp_core::partition::TrackedPartition;
@@ -25,7 +27,7 @@ pub fn ends(kafka: &Kafka, rows: &[TrackedPartition], subscribed: &[String]) -> 
         Err(error) => return EndOffsets { error: Some(error), ..found },
     };
     for (topic, rows) in topics {
-        match topic_ends(kafka, &client, topic, &rows) {
+        match topic_ends(kafka, &client, topic, &rows, found.error.is_none()) {
             Ok(Some(TopicEnds { tracked, untracked })) => {
                 found.tracked.extend(tracked);
                 found.untracked.extend(untracked);
@@ -59,22 +61,23 @@ fn topic_ends(
     client: &LookupClient,
     topic: &str,
     rows: &[&TrackedPartition],
+    diagnoses: bool,
 ) -> Result<Option<TopicEnds>, String> {
     let Some(numbers) = partitions(kafka, client, topic)? else { return Ok(None) };
-    let cluster =
-        cluster_id(client, Some(topic)).map_err(|error| format!("cannot read the cluster id: {error}"))?;
-    let ids = ffi::topic_ids(client, &[topic], REQUEST_TIMEOUT);
-    let id = ids.map_err(|code| code.to_string())?.into_iter().next();
-    let id = id
-        .unwrap_or(Ok(Uuid::nil()))
-        .map_err(|code| format!("cannot read the id of topic `{topic}`: {code}"))?;
+    let failed = |what: &str, error: &dyn Display| {
+        let text = format!("cannot read {what} of topic `{topic}`: {error}");
+        if diagnoses { explained(kafka, &[topic], &[], text) } else { text }
+    };
+    let cluster = cluster_id(client, Some(topic)).map_err(|error| failed("the cluster id", &error))?;
+    let ids = ffi::topic_ids(client, &[topic], REQUEST_TIMEOUT).map_err(|code| failed("the id", &code))?;
+    let id = ids.into_iter().next().unwrap_or(Ok(Uuid::nil())).map_err(|code| failed("the id", &code))?;
     let is_same_log = |row: &&&TrackedPartition| {
         *row.cluster == *cluster && row.topic_id == id && numbers.contains(&row.partition)
     };
     let end = |row: &&TrackedPartition| {
         let (_, end) = client
             .fetch_watermarks(topic, row.partition, REQUEST_TIMEOUT)
-            .map_err(|error| format!("cannot read the end offset of {topic}[{}]: {error}", row.partition))?;
+            .map_err(|error| failed(&format!("the end offset of partition {}", row.partition), &error))?;
         Ok(LogEnd { partition: (*row).clone(), end })
     };
     let tracked = rows.iter().filter(is_same_log).map(end).collect::<Result<_, String>>()?;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
-use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::metadata::{Metadata, MetadataPartition, MetadataTopic};
 
 use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
+use super::faults::explained;
 use super::{Denial, Kafka};
 
 /// How long to wait for a topic to appear. A new topic takes a moment to reach every broker.
@@ -68,9 +69,8 @@ pub(super) fn route(kafka: &Kafka) -> Result<String, String> {
     let id = |timeout| client.client().fetch_cluster_id(timeout);
     // librdkafka returns no id on a timeout too. Only a response tells the two apart.
     if id(REJECTION_TIMEOUT).is_none()
-        && let Err(error) = attempt(&client, None, REQUEST_TIMEOUT.saturating_sub(REJECTION_TIMEOUT))?
+        && let Err(cause) = answer(kafka, &client, None, REQUEST_TIMEOUT.saturating_sub(REJECTION_TIMEOUT))
     {
-        let cause = client.context().cause().unwrap_or_else(|| error.to_string());
         return Err(format!("no broker answered at {}: {cause}", kafka.brokers()));
     }
     // `_random` concerns only records without a key.
@@ -107,15 +107,34 @@ pub(super) fn fetch(kafka: &Kafka, client: &LookupClient, topic: Option<&str>) -
         if kafka.tokens().is_some_and(|tokens| tokens.is_pending()) {
             return format!("the token provider or command returned no OAuth token within {seconds} s");
         }
-        let cause = client.context().cause().unwrap_or_else(|| error.to_string());
-        let hint = protocol_hint(kafka, &cause);
+        let cause = cause(kafka, client, &error);
+        // A client that has the cluster id has had an answer, and no longer uses the configured addresses.
+        if client.client().fetch_cluster_id(Duration::ZERO).is_some() {
+            return explained(kafka, topic.as_slice(), &[], format!("the brokers stopped answering ({cause})"));
+        }
         format!(
-            "no broker answered at {} within {seconds} s ({cause}){hint}; check the address, that Kafka is running, and that the \
+            "no broker answered at {} within {seconds} s ({cause}); check the address, that Kafka is running, and that the \
              listener's protocol is {} (KAFKA_SECURITY_PROTOCOL)",
             kafka.brokers(),
             kafka.protocol()
         )
     })
+}
+
+/// Returns the metadata of one topic or of all, or why there was no answer within `timeout`.
+pub(super) fn answer(
+    kafka: &Kafka,
+    client: &LookupClient,
+    topic: Option<&str>,
+    timeout: Duration,
+) -> Result<Metadata, String> {
+    attempt(client, topic, timeout)?.map_err(|error| cause(kafka, client, &error))
+}
+
+/// Returns the connection failure behind a request's error.
+fn cause(kafka: &Kafka, client: &LookupClient, error: &KafkaError) -> String {
+    let cause = client.context().cause().unwrap_or_else(|| error.to_string());
+    format!("{cause}{}", protocol_hint(kafka, &cause))
 }
 
 /// Infers the listener's protocol from the point at which the broker closed the connection.

@@ -16,7 +16,7 @@ use super::client::Client;
 use super::dlq::{SendError, header_name};
 use super::producer::{Producer, is_inferred};
 use super::settings::settings;
-use super::{Kafka, KafkaConfigError, dlq, spawn_detached};
+use super::{FaultReporter, Kafka, KafkaConfigError, dlq, spawn_detached};
 use handstamp_core::error::BoxError;
 use handstamp_core::record::EVENT_ID;
 use handstamp_core::record::NewEvent;
@@ -37,6 +37,8 @@ pub struct Sender {
     described: BTreeSet<String>,
     /// Each is created for its first event, because many handlers that can publish never do.
     producers: BTreeMap<ProducerKind, Producer>,
+    /// It outlives the producers, which are replaced after a timeout.
+    faults: FaultReporter,
 }
 
 impl Sink for Sender {
@@ -57,6 +59,7 @@ impl Sink for Sender {
         if too_large.into_iter().any(|index| matches!(rounds.results[index], Sent::Acknowledged)) {
             self.limit_batches(self.batch_bytes / 2);
         }
+        self.explain_failures(events, &mut rounds.results);
         Ok(rounds.results)
     }
 }
@@ -64,7 +67,28 @@ impl Sink for Sender {
 impl Sender {
     pub fn new(kafka: &Kafka) -> Self {
         let batch_bytes = kafka.get("batch.size").and_then(|size| size.parse().ok()).unwrap_or(BATCH_BYTES);
-        Self { kafka: kafka.clone(), batch_bytes, described: BTreeSet::new(), producers: BTreeMap::new() }
+        let faults = FaultReporter::new(kafka, None);
+        Self {
+            kafka: kafka.clone(),
+            batch_bytes,
+            described: BTreeSet::new(),
+            producers: BTreeMap::new(),
+            faults,
+        }
+    }
+
+    /// Asks the cluster why events were not acknowledged, and adds its last answer to their errors.
+    fn explain_failures(&self, events: &[&NewEvent], results: &mut [Sent]) {
+        let mut topics = BTreeSet::new();
+        for (event, result) in events.iter().zip(results) {
+            if let Sent::Unknown(error) = result {
+                topics.insert(&*event.topic);
+                *error = self.faults.explained(&error);
+            }
+        }
+        if !topics.is_empty() {
+            self.faults.request_failed(topics);
+        }
     }
 
     /// Lowers the batch size to the limits of topics. Without the `DescribeConfigs` privilege, refusals lower it

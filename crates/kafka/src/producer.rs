@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::diagnostics::Diagnostics;
 use super::dlq::MAX_TOPIC_LENGTH;
-use super::{Kafka, KafkaConfigError, client, ffi};
+use super::{FaultReporter, Kafka, KafkaConfigError, client, ffi};
 use handstamp_core::sync::lock;
 
 /// How long to wait for an acknowledgement before re-adding the bootstrap brokers, and between repeats.
@@ -26,6 +26,7 @@ pub(super) struct Producer {
     kafka: Kafka,
     config: ClientConfig,
     diagnostics: Diagnostics,
+    faults: FaultReporter,
     has_delivered: AtomicBool,
     client: Mutex<Client>,
     brokers_added_at: Mutex<Instant>,
@@ -41,6 +42,7 @@ impl Producer {
             kafka: kafka.clone(),
             config: config.clone(),
             diagnostics,
+            faults: FaultReporter::new(kafka, None),
             has_delivered: AtomicBool::new(false),
             brokers_added_at: Mutex::new(Instant::now()),
         })
@@ -56,7 +58,8 @@ impl Producer {
             Some((_, reason)) => Some(reason),
             None => self.diagnostics.cause(),
         };
-        cause.map_or_else(|| error.to_owned(), |cause| format!("{error}; last client error: {cause}"))
+        let cause = cause.map_or_default(|cause| format!("; last client error: {cause}"));
+        self.faults.explained(format_args!("{error}{cause}"))
     }
 
     /// Completes with the reason if TLS or authentication fails for a producer that has never delivered a record.
@@ -79,7 +82,7 @@ impl Producer {
         K: ToBytes + ?Sized,
         P: ToBytes + ?Sized,
     {
-        let client = self.working_client();
+        let (client, topic) = (self.working_client(), record.topic);
         let mut sending = std::pin::pin!(client.send(record, QUEUE_TIMEOUT));
         loop {
             match timeout(ACK_TIMEOUT, &mut sending).await {
@@ -94,7 +97,10 @@ impl Producer {
                 Ok(delivered) => {
                     return delivered.inspect(|_| self.has_delivered.store(true, Ordering::Relaxed));
                 }
-                Err(_) => self.readd_brokers(),
+                Err(_) => {
+                    self.faults.request_failed([topic]);
+                    self.readd_brokers();
+                }
             }
         }
     }

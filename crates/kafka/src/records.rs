@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
+use super::faults::explained;
 use super::{Kafka, TopicLog, convert};
 use handstamp_core::message::Message;
 
@@ -20,6 +21,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A blocking iterator over a topic's records, up to the end offsets that it had when it was described.
 pub struct Records {
+    kafka: Kafka,
     client: LookupClient,
     topic: Arc<str>,
     topic_id: Uuid,
@@ -32,7 +34,7 @@ pub struct Records {
 impl Records {
     /// Starts each partition at its first record that is no older than these Unix milliseconds.
     pub fn open(kafka: &Kafka, group: &str, topic: &str, log: &TopicLog, since: i64) -> Result<Self, String> {
-        let failed = |error: &dyn Display| format!("cannot read topic `{topic}`: {error}");
+        let failed = |error: &dyn Display| unread(kafka, topic, error);
         let mut config = kafka.consumer(group);
         config.set("enable.partition.eof", "true");
         let client: LookupClient =
@@ -58,7 +60,7 @@ impl Records {
             }
         }
         client.assign(&starts).map_err(|error| failed(&error))?;
-        Ok(Self { client, topic: topic.into(), topic_id: log.id, ends, truncated })
+        Ok(Self { kafka: kafka.clone(), client, topic: topic.into(), topic_id: log.id, ends, truncated })
     }
 }
 
@@ -85,8 +87,12 @@ impl Iterator for Records {
                 None => format!("no record arrived within {} s", FETCH_TIMEOUT.as_secs()),
             };
             self.ends.clear();
-            return Some(Err(format!("cannot read topic `{}`: {error}", self.topic)));
+            return Some(Err(unread(&self.kafka, &self.topic, &error)));
         }
         None
     }
+}
+
+fn unread(kafka: &Kafka, topic: &str, error: &dyn Display) -> String {
+    explained(kafka, &[topic], &[], format!("cannot read topic `{topic}`: {error}"))
 }

@@ -20,6 +20,8 @@ pub(super) enum Completion {
     Saved(Vec<Saved>),
     Committed(Vec<(TopicPartition, Epoch, NextOffset)>, Result<(), LookupError>),
     Admission(Result<Verdict, StartError>),
+    /// The number of the members for which the worker may be waiting. `None` if the request failed.
+    OtherMembers(Option<usize>),
     /// The group turned out to belong to another database after the worker had joined.
     ForeignGroup,
     Resolved(ResolvedStarts),

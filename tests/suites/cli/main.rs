@@ -5,6 +5,7 @@ mod alerts;
 mod both_databases;
 mod browser;
 mod campaign;
+mod cluster_faults;
 mod clusters;
 mod completions;
 mod console;

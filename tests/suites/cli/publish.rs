@@ -1,6 +1,6 @@
 //! `handstamp publish`.
 
-use handstamp_tests::{TestTopic, kafka_brokers, unique};
+use handstamp_tests::{Record, TestTopic, kafka_brokers, unique};
 
 use crate::runner::CliRunner;
 
@@ -15,4 +15,7 @@ async fn publishing_creates_a_missing_topic() {
         assert!(published.done().contains("published evt-1"), "{published:?}");
     }
     assert_eq!(topic.end_offset(0).await, 2);
+    cli.run(["publish", name, "{}", "--event-id", "evt-2", "--header", "tenant=a=b"]).await.done();
+    let expected = Record::new("{}").partition(0).header("event_id", "evt-2").header("tenant", "a=b");
+    assert_eq!(topic.read_all().await[2], expected);
 }

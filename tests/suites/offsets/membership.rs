@@ -28,11 +28,10 @@ async fn a_start_delayed_by_a_dead_member_is_reported() {
     fixture.produce(0, ids("e", 0..1)).await;
     let mut dead = Member::join(&fixture, &[]).await;
     dead.go_silent();
-    let builder = fixture.builder(fixture.short_session()).state(Gate::open());
-    let mut running = Running::start(builder.consume::<ledger>(fixture.topic.name()));
+    let mut running = Running::start(fixture.worker());
     let line = log::says(&fixture.prefix, "no partitions yet", SOON).await;
-    assert!(line.contains("1500 ms") && line.contains("session.timeout.ms"), "{line}");
-    assert!(line.contains("group_instance_id"), "{line}");
+    assert!(line.contains("15 seconds") && line.contains("session.timeout.ms"), "{line}");
+    assert!(line.contains("WARN") && line.contains("group_instance_id"), "{line}");
     drop(dead);
     running.until_done(1).await;
     running.stop().await.expect("a clean stop");

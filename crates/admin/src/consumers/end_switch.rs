@@ -133,12 +133,16 @@ async fn require_handed_over<DB: Store>(
     group: &str,
 ) -> Result<BTreeMap<String, BTreeMap<i32, i64>>, CliError> {
     let name = &consumer.name;
-    let may_read = MetadataClient::new(kafka)
-        .and_then(|client| client.may_read(group, &consumer.topics).map_err(|error| error.to_string()));
-    let advice = "this needs DESCRIBE on the group, and on each topic that it reads";
-    if may_read
-        .map_err(|error| CliError::failed(format!("cannot describe group `{group}`: {error}; {advice}")))?
-    {
+    let may_read = MetadataClient::new(kafka).and_then(|client| {
+        client.may_read(group, &consumer.topics).map_err(|error| {
+            if error.is_refused() {
+                format!("{error}; this needs DESCRIBE on the group, and on each topic that it reads")
+            } else {
+                client.explain(group, &error)
+            }
+        })
+    });
+    if may_read.map_err(|error| CliError::failed(format!("cannot describe group `{group}`: {error}")))? {
         return Err(CliError::failed(format!(
             "group `{group}` still has members that may read the topics of `{name}`, and would apply the same events; stop \
              them, and run the command again once their sessions have expired"

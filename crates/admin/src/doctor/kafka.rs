@@ -6,14 +6,19 @@ use crate::checks::kafka::{
     BrokerFacts, GroupFacts, KafkaFacts, PartitionFacts, PredecessorFacts, Size, SubscriptionFacts,
     TopicFacts, WindowFacts,
 };
+use handstamp_core::record::KAFKA;
 use handstamp_flow::NextOffset;
 use handstamp_flow::start::{Identity, Row};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::progress::{self, Progress};
 use handstamp_inbox::consumers::{self, switches};
 use handstamp_inbox::db::Consumer;
+use handstamp_inbox::outbox::{self, admin::OutboxFilter};
 use handstamp_inbox::retention::{self, Window};
-use handstamp_kafka::{Admin, Kafka, MetadataClient, dlq_topic, features};
+use handstamp_kafka::{Admin, ClusterFault, Kafka, MetadataClient, diagnose, dlq_topic, features};
+
+/// How many unsent events are searched for the topics that the relay writes to.
+const UNSENT_EVENTS: u32 = 1_000;
 
 /// Collects facts about the brokers and the registered consumers' topics. A non-empty `only` selects the topics.
 pub(super) async fn collect_facts<DB: Store>(
@@ -24,21 +29,26 @@ pub(super) async fn collect_facts<DB: Store>(
 ) -> Result<KafkaFacts, String> {
     let metadata = MetadataClient::new(kafka)?;
     let mut facts = KafkaFacts { features: features(), ..KafkaFacts::default() };
-    for id in metadata.brokers()? {
-        facts.brokers.push(BrokerFacts { id, settings: metadata.broker_settings(id).await });
-    }
+    let brokers = metadata.brokers()?;
     let consumers =
         if has_tables { consumers::list(pool).await.map_err(|error| error.to_string())? } else { Vec::new() };
+    let wanted = |topic: &&String| only.is_empty() || only.contains(topic);
+    // Check explicitly requested topics even if no consumer reads them.
+    let topics: BTreeSet<&String> =
+        consumers.iter().flat_map(|consumer| &consumer.topics).chain(only).filter(wanted).collect();
+    facts.faults = faults(pool, kafka, &topics, &consumers, has_tables && only.is_empty()).await;
+    if facts.faults.iter().any(ClusterFault::is_total) {
+        return Ok(facts);
+    }
+    for id in brokers {
+        facts.brokers.push(BrokerFacts { id, settings: metadata.broker_settings(id).await });
+    }
     // Offset retention concerns only consumer groups.
     if only.is_empty() && !consumers.is_empty() && consumers.iter().all(|consumer| consumer.group.is_none()) {
         for settings in facts.brokers.iter_mut().flat_map(|broker| &mut broker.settings) {
             settings.remove("offsets.retention.minutes");
         }
     }
-    let wanted = |topic: &&String| only.is_empty() || only.contains(topic);
-    // Check explicitly requested topics even if no consumer reads them.
-    let topics: BTreeSet<&String> =
-        consumers.iter().flat_map(|consumer| &consumer.topics).chain(only).filter(wanted).collect();
     for name in topics {
         match topic(&metadata, name).await {
             Ok(found) => facts.topics.push(found),
@@ -89,6 +99,31 @@ pub(super) async fn collect_facts<DB: Store>(
         }
     }
     Ok(facts)
+}
+
+/// Diagnoses the cluster for these topics and their groups, and with `has_outbox` for the topics of unsent events.
+async fn faults<DB: Store>(
+    pool: &Pool<DB>,
+    kafka: &Kafka,
+    topics: &BTreeSet<&String>,
+    consumers: &[Consumer],
+    has_outbox: bool,
+) -> Vec<ClusterFault> {
+    // The database's checks report an outbox that cannot be read.
+    let unsent = if has_outbox {
+        outbox::admin::list(pool, &OutboxFilter::default(), UNSENT_EVENTS).await.unwrap_or_default()
+    } else {
+        Vec::new()
+    };
+    let written = unsent.iter().filter(|event| event.destination == KAFKA).map(|event| &event.topic);
+    let readers =
+        consumers.iter().filter(|consumer| consumer.topics.iter().any(|topic| topics.contains(topic)));
+    let groups: BTreeSet<_> = readers.filter_map(|consumer| consumer.group.as_deref()).collect();
+    let topics: Vec<_> = topics.iter().copied().chain(written).map(String::as_str).collect();
+    let mut faults = diagnose(kafka, &topics, &Vec::from_iter(groups));
+    // The topic's checks compare its replicas with that setting.
+    faults.retain(|fault| !matches!(fault, ClusterFault::FewInSync { lagging, .. } if lagging.is_empty()));
+    faults
 }
 
 async fn topic(metadata: &MetadataClient, name: &str) -> Result<TopicFacts, String> {

@@ -1,6 +1,6 @@
 //! Handles the results of spawned tasks.
 
-use super::Driver;
+use super::{Driver, Membership};
 use crate::batch::BatchResult;
 use crate::error::WorkerError;
 use crate::log::completion::Completion;
@@ -23,6 +23,11 @@ impl<DB: Store> Driver<DB> {
                 self.step(Event::Committed { offsets, ok: result.is_ok() });
             }
             Completion::Admission(verdict) => self.admission_checked(verdict),
+            Completion::OtherMembers(members) => {
+                if self.membership == Membership::Joining || self.awaits_vacancy {
+                    self.reporter.waiting_for_group(members);
+                }
+            }
             Completion::ForeignGroup => self.leave(),
             Completion::Resolved(resolved) => self.resolved(resolved),
             Completion::Wedged => self.wedged(),

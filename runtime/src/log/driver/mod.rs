@@ -35,8 +35,8 @@ use handstamp_inbox::api::Store;
 use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
 use handstamp_ops::tasks::pauses::Paused;
 
-/// How long to wait for the first assignment before logging an explanation.
-const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// How long to wait for the first assignment before logging an explanation. A healthy group takes up to three seconds.
+const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(6);
 /// How long the client may take to leave the group.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -83,6 +83,8 @@ pub(super) struct Driver<DB: Store> {
     failures: LastFailures,
 
     membership: Membership,
+    /// Whether the last check of the group found members that may have been killed.
+    awaits_vacancy: bool,
     owned: OwnedPartitions,
     rows: ProgressRows,
     /// Drained partitions that are yet to be handed back to the group.
@@ -102,8 +104,7 @@ impl<DB: Store> Driver<DB> {
     pub(super) fn new(context: &Arc<WorkerContext<DB>>, parts: Parts<DB>) -> Self {
         let Parts { group, topics, handlers, broker, kafka, inputs, scheduler, drain_limit, parked } = parts;
         let (completion_sender, completions) = mpsc::unbounded_channel();
-        let reporter =
-            GroupReporter::new(context, &group, &topics, handlers.names(), kafka.session_timeout(), parked);
+        let reporter = GroupReporter::new(context, &group, &topics, handlers.names(), &kafka, parked);
         let handlers = Arc::new(handlers);
         let resolver = Arc::new(StartResolver {
             topics,
@@ -132,6 +133,7 @@ impl<DB: Store> Driver<DB> {
             running: BTreeMap::new(),
             failures: LastFailures::default(),
             membership: Membership::Outside,
+            awaits_vacancy: false,
             owned: OwnedPartitions::default(),
             rows: ProgressRows::default(),
             drained: Vec::new(),
@@ -183,7 +185,7 @@ impl<DB: Store> Driver<DB> {
                 _ = inspection.tick() => self.inspect(),
                 () = tokio::time::sleep_until(explain), if self.membership != Membership::Joined => {
                     if self.owned.all_halted().is_empty() {
-                        self.reporter.waiting_for_group();
+                        self.count_members();
                     }
                     explain = Instant::now() + self.resolver.kafka.session_timeout().max(JOIN_NOTICE_DELAY);
                 }

@@ -11,7 +11,7 @@ use handstamp_flow::{Epoch, Event, NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::consumers::progress;
-use handstamp_kafka::{Command, Start};
+use handstamp_kafka::{Command, MetadataClient, Start, spawn_detached};
 
 /// How long a handover waits for the database to record it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,6 +20,21 @@ impl<DB: Store> Driver<DB> {
     /// Checks the group until the worker may join it.
     pub(super) fn seek_admission(&self) {
         spawn_boxed(Arc::clone(&self.resolver).admit(self.inspect_interval, self.completion_sender.clone()));
+    }
+
+    /// Asks the broker whether the worker waits for other members.
+    pub(super) fn count_members(&self) {
+        let (kafka, group) = (self.resolver.kafka.clone(), Arc::clone(&self.group));
+        let (own, sender) =
+            (usize::from(self.membership == Membership::Joining), self.completion_sender.clone());
+        spawn_boxed(async move {
+            // The lookup has its own client, which must be dropped after a timeout.
+            let described = spawn_detached(move || MetadataClient::new(&kafka)?.group(&group)).await;
+            let members =
+                described.ok().and_then(Result::ok).map(|group| group.map_or(0, |(_, members)| members));
+            let _closed =
+                sender.send(Completion::OtherMembers(members.map(|members| members.saturating_sub(own))));
+        });
     }
 
     /// Checks the group again if the worker can read none of its partitions. Two new databases can both find a group vacant.
@@ -46,6 +61,7 @@ impl<DB: Store> Driver<DB> {
     /// Joins the group, or reports why the worker stays out of it.
     pub(super) fn admission_checked(&mut self, verdict: Result<Verdict, StartError>) {
         self.reporter.looked_up(verdict.as_ref().err());
+        self.awaits_vacancy = matches!(verdict, Ok(Verdict::Wait));
         match verdict {
             Ok(Verdict::Join) if !self.shutdown.has_begun() => {
                 for tp in self.owned.all_halted() {

@@ -10,36 +10,63 @@ use tracing::{error, info, warn};
 use crate::log::start_error::StartError;
 use handstamp_core::message::Position;
 use handstamp_flow::ReassignReason;
-use handstamp_kafka::{ClientError, LookupError};
+use handstamp_kafka::{ClientError, FaultReporter, Kafka, LookupError, Topics};
 
 /// One client's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
 #[derive(Debug)]
 pub(super) struct GroupLog {
     group: Arc<str>,
+    topics: Topics,
+    is_static: bool,
+    faults: FaultReporter,
     limiter: Limiter,
 }
 
 impl GroupLog {
-    pub(super) fn new(group: Arc<str>) -> Self {
-        Self { group, limiter: Limiter::default() }
+    pub(super) fn new(kafka: &Kafka, group: &Arc<str>, topics: &Topics) -> Self {
+        let faults = FaultReporter::new(kafka, Some(Arc::clone(group)));
+        Self {
+            group: Arc::clone(group),
+            topics: topics.clone(),
+            is_static: kafka.is_static_member(),
+            faults,
+            limiter: Limiter::default(),
+        }
+    }
+
+    /// Logs what the cluster can tell about a failed request.
+    pub(super) fn request_failed(&self) {
+        self.faults.request_failed(self.topics.names());
+    }
+
+    fn lookup_failed(&self, cause: &StartError) {
+        if let StartError::Kafka(_) = cause {
+            self.request_failed();
+        }
     }
 
     fn should_log(&mut self, kind: &str) -> Option<u64> {
         self.limiter.should_log(kind, Instant::now())
     }
 
-    pub(super) fn waiting_for_group(&self, session: Duration) {
-        info!(
+    pub(super) fn waiting_for_members(&self, members: usize, session: Duration) {
+        let advice = if self.is_static { "" } else { "; set group_instance_id to restart without that wait" };
+        warn!(
             group = &*self.group,
-            "no partitions yet: if a group member crashed, the broker waits for its session to expire ({}, \
-             session.timeout.ms); set group_instance_id to rejoin without this delay",
+            members,
+            "no partitions yet: this worker waits for the group's other members. One that was killed stays in the \
+             group until its session expires ({}, session.timeout.ms){advice}",
             duration::exact(session)
         );
     }
 
     pub(super) fn owned(&mut self, partitions: usize) {
         if partitions == 0 {
-            info!(group = &*self.group, "the group has assigned no partitions to this worker: standing by");
+            info!(
+                group = &*self.group,
+                "the group has assigned no partitions to this worker: standing by until another member gives some up, or \
+                 its session expires"
+            );
         }
     }
 
@@ -54,12 +81,14 @@ impl GroupLog {
     }
 
     pub(super) fn opening_failed(&mut self, cause: &StartError) {
+        self.lookup_failed(cause);
         if let Some(repeats) = self.should_log("opening") {
             warn!(group = &*self.group, repeats, "failed to resolve start offsets; retrying: {cause}");
         }
     }
 
     pub(super) fn unchecked(&mut self, topic: &str, partition: i32, cause: &StartError) {
+        self.lookup_failed(cause);
         if let Some(repeats) = self.should_log("unchecked") {
             warn!(
                 group = &*self.group,
@@ -94,6 +123,7 @@ impl GroupLog {
     }
 
     pub(super) fn unreachable(&mut self, position: &Position, cause: &LookupError) {
+        self.request_failed();
         if let Some(repeats) = self.should_log("unreachable") {
             error!(group = &*self.group, %position, repeats, "cannot reach the leader of an idle partition: {cause}");
         }
@@ -115,6 +145,9 @@ impl GroupLog {
     pub(super) fn committed(&mut self, error: Option<&LookupError>) {
         match error {
             Some(cause) => {
+                if cause.is_unanswered() {
+                    self.request_failed();
+                }
                 if let Some(repeats) = self.should_log("commit") {
                     warn!(
                         group = &*self.group,
@@ -140,12 +173,7 @@ impl GroupLog {
 
     pub(super) fn client_error(&mut self, error: &ClientError) {
         let (kind, text) = match error {
-            ClientError::Broker { code } => (
-                "broker",
-                format!(
-                    "Kafka client error; retrying. If this persists, check the brokers and their addresses: {code}"
-                ),
-            ),
+            ClientError::Broker { code } => ("broker", format!("Kafka client error; retrying: {code}")),
             ClientError::Evicted => (
                 "evicted",
                 "this worker exceeded max.poll.interval.ms and was evicted from the group; rejoining. The \

@@ -19,7 +19,7 @@ use crate::notice::{Notice, Observers};
 use handstamp_core::message::Position;
 use handstamp_flow::TopicPartition;
 use handstamp_inbox::api::Store;
-use handstamp_kafka::{ClientError, Denial, Topics};
+use handstamp_kafka::{ClientError, Denial, Kafka, Topics};
 use handstamp_ops::health::Health;
 use handstamp_ops::metrics::{GroupMetrics, Rebalance};
 use handstamp_ops::report::{BatchReporter, BatchSource};
@@ -48,7 +48,7 @@ impl GroupReporter {
         group: &Arc<str>,
         topics: &Topics,
         consumers: Vec<&'static str>,
-        session_timeout: Duration,
+        kafka: &Kafka,
         parked: Arc<Notify>,
     ) -> Self {
         let health = &context.health;
@@ -58,14 +58,14 @@ impl GroupReporter {
         });
         Self {
             batches: batches.collect(),
-            log: GroupLog::new(Arc::clone(group)),
+            log: GroupLog::new(kafka, group, topics),
             access: AccessTracker::default(),
             group: Arc::clone(group),
             topics: topics.clone(),
             retry_patience: context.intervals.retrying,
             observers: context.observers.clone(),
             health: health.clone(),
-            session_timeout,
+            session_timeout: kafka.session_timeout(),
             parked,
             metrics: GroupMetrics::new(group),
         }
@@ -79,9 +79,13 @@ impl GroupReporter {
         &self.batches[usize::from(tp.topic)]
     }
 
-    /// Explains why there is no assignment yet.
-    pub(super) fn waiting_for_group(&self) {
-        self.log.waiting_for_group(self.session_timeout);
+    /// Explains why there is no assignment yet. `members` is the size of the group, if its coordinator has answered.
+    pub(super) fn waiting_for_group(&self, members: Option<usize>) {
+        match members {
+            None => self.log.request_failed(),
+            Some(0) => {}
+            Some(members) => self.log.waiting_for_members(members, self.session_timeout),
+        }
     }
 
     pub(super) fn assigned(&mut self, partitions: usize) {
@@ -126,7 +130,10 @@ impl GroupReporter {
     /// Handles the periodic metadata probe. `hidden` says for each topic whether describing it was denied, and
     /// `is_failing` whether fetching from it fails.
     pub(super) fn access_probed(&mut self, hidden: Option<&[bool]>, is_failing: impl Fn(u16) -> bool) {
-        let Some(hidden) = hidden else { return self.access.probe_failed() };
+        let Some(hidden) = hidden else {
+            self.log.request_failed();
+            return self.access.probe_failed();
+        };
         let now = Instant::now();
         if hidden.contains(&true) {
             self.access.denied(&Denial::Topic, now);

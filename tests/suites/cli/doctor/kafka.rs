@@ -189,7 +189,7 @@ async fn unreachable_brokers_do_not_hide_database_findings() {
     let database = migrated().await;
     let cli = CliRunner::on(&database.url());
     let findings = Findings::of(&cli, ["--brokers", "127.0.0.1:1"]).await;
-    findings.assert("kafka", "danger", &["KAFKA_BROKERS"]);
+    findings.assert("kafka", "danger", &["no broker answered at 127.0.0.1:1", "Connection refused"]);
     findings.assert("schema", "ok", &[]);
     // Without an address nobody is asked.
     assert!(!Findings::of(&cli, []).await.has("kafka"));

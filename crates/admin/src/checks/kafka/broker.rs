@@ -16,7 +16,7 @@ pub(super) fn evaluate(facts: &BrokerFacts) -> Vec<Finding> {
             "broker_settings",
             format!("the settings of broker {id}"),
             format!("they were not checked: {error}"),
-            "Grant this client DESCRIBE_CONFIGS on the cluster",
+            "Check that this client has DESCRIBE_CONFIGS on the cluster",
         )],
         Ok(settings) => {
             [auto_create(id, settings), offsets_retention(id, settings)].into_iter().flatten().collect()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use handstamp_flow::start::{Identity, Row};
 use handstamp_flow::{NextOffset, Restarts};
 use handstamp_inbox::retention::Window;
+use handstamp_kafka::ClusterFault;
 
 /// Raw Kafka settings by name.
 pub(crate) type Settings = BTreeMap<String, String>;
@@ -12,6 +13,8 @@ pub(crate) type Settings = BTreeMap<String, String>;
 /// Everything that `doctor` read from Kafka.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KafkaFacts {
+    /// If one of these is total, nothing else was read.
+    pub(crate) faults: Vec<ClusterFault>,
     pub(crate) brokers: Vec<BrokerFacts>,
     pub(crate) topics: Vec<TopicFacts>,
     pub(crate) groups: Vec<GroupFacts>,

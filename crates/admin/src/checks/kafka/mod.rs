@@ -14,6 +14,7 @@ pub(crate) use self::facts::{
     TopicFacts, WindowFacts,
 };
 use super::Finding;
+use handstamp_kafka::ClusterFault;
 
 /// Runs all Kafka checks.
 pub(crate) fn evaluate(facts: &KafkaFacts) -> Vec<Finding> {
@@ -24,7 +25,9 @@ pub(crate) fn evaluate(facts: &KafkaFacts) -> Vec<Finding> {
     let subscriptions = facts.subscriptions.iter().flat_map(offsets::evaluate);
     let failed_lookups = facts.failed_lookups.iter().map(|(what, error)| lookup_failed(what, error));
     let codecs = std::iter::once(broker::codecs(&facts.features));
-    failed_lookups
+    let faults = facts.faults.iter().map(cluster_fault);
+    faults
+        .chain(failed_lookups)
         .chain(brokers)
         .chain(codecs)
         .chain(topics)
@@ -35,12 +38,30 @@ pub(crate) fn evaluate(facts: &KafkaFacts) -> Vec<Finding> {
         .collect()
 }
 
+fn cluster_fault(fault: &ClusterFault) -> Finding {
+    const CHECK: &str = "kafka_cluster";
+    let (subject, mut remedy) = (fault.observation(), fault.remedy());
+    remedy[..1].make_ascii_uppercase();
+    if fault.is_total() {
+        Finding::danger(
+            CHECK,
+            subject,
+            "workers cannot consume, and the other Kafka checks were skipped",
+            remedy,
+        )
+    } else if fault.is_certain() {
+        Finding::danger(CHECK, subject, "requests that depend on it time out", remedy)
+    } else {
+        Finding::warning(CHECK, subject, "any request that depends on it can time out", remedy)
+    }
+}
+
 /// Creates the finding for a failed Kafka lookup.
 pub(crate) fn lookup_failed(what: &str, error: &str) -> Finding {
     Finding::danger(
         "kafka",
         format!("cannot check {what}: {error}"),
         "its checks were skipped",
-        "Check --brokers or KAFKA_BROKERS, the TLS and SASL settings, and this client's ACLs",
+        "Fix what the error names, and run `doctor` again",
     )
 }

@@ -23,7 +23,7 @@ pub(super) fn evaluate(facts: &TopicFacts, features: &str) -> Vec<Finding> {
             "topic_settings",
             format!("the settings of topic `{topic}`"),
             format!("they were not checked: {error}"),
-            format!("Grant this client DESCRIBE_CONFIGS on topic `{topic}`"),
+            format!("Check that this client has DESCRIBE_CONFIGS on topic `{topic}`"),
         )),
         Ok(found) => findings.extend(settings::evaluate(topic, found, size, features)),
     }
