@@ -44,7 +44,7 @@ pub(super) fn facts() -> PostgresInfo {
 }
 
 pub(super) fn table(name: &str) -> TableInfo {
-    TableInfo { name: name.to_owned(), unlogged: false, row_security: false, autovacuum_off: false }
+    TableInfo { name: name.to_owned(), unlogged: false, row_security: None, autovacuum_off: false }
 }
 
 pub(super) fn with(name: &str, value: &str, source: &str) -> PostgresInfo {

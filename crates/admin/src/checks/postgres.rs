@@ -1,7 +1,7 @@
 use super::settings::{self, quoted};
 use super::{Finding, replication, schema};
 use handstamp_inbox::db::CitusRefusal;
-use handstamp_inbox::server::OLDEST;
+use handstamp_inbox::migrate::OLDEST;
 use handstamp_inbox::server::server_info::{ConnectionLimit, Pooling, PostgresInfo, TableInfo};
 
 /// The default size of an sqlx pool.
@@ -185,13 +185,23 @@ fn evaluate_table(table: &TableInfo, facts: &PostgresInfo) -> Vec<Finding> {
             format!("Run `ALTER TABLE {name} SET LOGGED`"),
         ));
     }
-    if *row_security {
-        findings.push(Finding::danger(
-            "row_security",
-            format!("row-level security hides rows of {name} from role {}", quoted(&facts.role)),
-            "workers can miss processed event keys or fail to write rows",
-            format!("Run `ALTER TABLE {name} DISABLE ROW LEVEL SECURITY`"),
-        ));
+    if let Some(applies) = row_security {
+        let remedy = format!("Run `ALTER TABLE {name} DISABLE ROW LEVEL SECURITY`");
+        findings.push(if *applies {
+            Finding::danger(
+                "row_security",
+                format!("row-level security hides rows of {name} from role {}", quoted(&facts.role)),
+                "workers can miss processed event keys or fail to write rows",
+                remedy,
+            )
+        } else {
+            Finding::warning(
+                "row_security",
+                format!("row-level security is enabled on {name}"),
+                "this role bypasses it, but it can hide rows from a worker with another role",
+                remedy,
+            )
+        });
     }
     if *autovacuum_off {
         findings.push(Finding::warning(

@@ -12,8 +12,9 @@ use handstamp_inbox::dead_letters::{failure_jobs, replays};
 
 /// Cancel scheduled replays, leaving the dead letters open
 ///
-/// A handler that is already running finishes, and its message stays stopped if it fails. With `order = key`, replays queued behind a cancelled one are
-/// also cancelled. `stored` and `early` messages, and jobs that were never parked, are not affected.
+/// This also stops their scheduled retries, and a deploy no longer releases them. A handler that is already running finishes, and its
+/// message stays stopped if it fails. Replays that wait behind a cancelled one are also cancelled.
+/// `stored` and `early` messages, and jobs that were never parked, are not affected.
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
     #[command(flatten)]

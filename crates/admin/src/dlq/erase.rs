@@ -18,7 +18,7 @@ use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::jobs::{JobRef, by_id};
 use handstamp_inbox::keys::key_names;
 
-/// Erase the payload, headers, message key and errors of closed dead letters
+/// Erase the payload, headers, message key, tenant, timer name and errors of closed dead letters
 ///
 /// Open messages are never erased, and nor are the timers and unsent events of a key. With --yes, the command exits
 /// with 1 if any match.

@@ -53,6 +53,9 @@ impl DecodeError {
             ([0xff, 0xfe, ..] | [0xfe, 0xff, ..], _) => {
                 "the payload has a UTF-16 byte order mark; send UTF-8".to_owned()
             }
+            ([b'{' | b'[', 0, ..] | [0, b'{' | b'[', ..], _) => {
+                format!("{error}; the payload looks like UTF-16, and must be UTF-8")
+            }
             _ => format!("{error}{advice}"),
         })
     }
@@ -226,6 +229,8 @@ mod tests {
         assert_eq!(read("\u{feff}{\"account_id\":7}"), Ok(Json(Deposit { account_id: 7 })));
         let reasons = [b"\xff\xfe{\0}\0", b"\xfe\xff\0{\0}"].map(reason);
         assert!(reasons.iter().all(|reason| reason.contains("byte order mark; ")), "{reasons:?}");
+        let reasons = [b"{\0}\0", b"\0{\0}"].map(reason);
+        assert!(reasons.iter().all(|reason| reason.contains("looks like UTF-16")), "{reasons:?}");
     }
 
     #[test]

@@ -98,6 +98,10 @@ BEGIN
             RETURN id;
         END IF;
         IF attempt > 1 THEN
+            IF NOT has_fresh_id AND NOT has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE') THEN
+                RAISE insufficient_privilege USING MESSAGE = format('a job with this id exists, and role %1$I may not compare them; '
+                    'have the owner run GRANT EXECUTE ON PROCEDURE handstamp.submit_as_owner TO %1$I', current_user);
+            END IF;
             -- A cached plan may date from an empty table, and EXECUTE keeps none.
             EXECUTE 'DELETE FROM handstamp.dead_letters WHERE consumer = $1 AND source = ''apply'' AND payload_digest = $2
                        AND "offset" IS NULL AND closed_at IS NOT NULL AND failure_job IS NULL' USING target, digest;

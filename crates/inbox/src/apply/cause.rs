@@ -22,7 +22,7 @@ pub(super) fn collision(source: &KeySource, key: Option<&Key>, attempts: u32) ->
         "If these are different events, fix the producer to give each its own event key; if they are the same event, name \
          the members that vary in `volatile`, which applies to keys stored from then on, or set `on_collision = skip`"
     };
-    let error = format!("key{key} was already applied with another payload or message key. {advice}");
+    let error = format!("key{key} was already applied with another payload, message key or tenant. {advice}");
     ParkCause { reason: Reason::Collision, error, attempts }
 }
 

@@ -1,5 +1,8 @@
 //! The answer to a submission that neither creates a job nor repeats one.
 
+/// The start of every refusal's text.
+const PREFIX: &str = "a job was not submitted, because the job with its id ";
+
 /// Who submits jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Submitter {
@@ -35,33 +38,39 @@ impl Submitter {
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a job was not submitted, because the job with its id {0}")]
+#[error("{0}")]
 pub struct ResubmissionRefused(String);
 
 impl ResubmissionRefused {
     /// Returns the refusal, if that is the cause of `error`.
     #[must_use]
-    pub fn of(error: &sqlx::Error) -> Option<&Self> {
-        if let sqlx::Error::Encode(cause) = error { cause.downcast_ref() } else { None }
+    pub fn of(error: &sqlx::Error) -> Option<Self> {
+        let sqlx::Error::InvalidArgument(text) = error else { return None };
+        text.starts_with(PREFIX).then(|| Self(text.clone()))
+    }
+
+    fn because(state: &str) -> Self {
+        Self(format!("{PREFIX}{state}"))
     }
 
     pub(super) fn reused() -> Self {
-        Self("has another payload, job key or headers; use a new id".to_owned())
+        Self::because("has another payload, job key or headers; use a new id")
     }
 
     pub(super) fn ended(row: i64) -> Self {
-        Self(format!(
+        Self::because(&format!(
             "has failed or was cancelled (row {row}); use a new id, or run that again with `retry_job` (`handstamp dlq replay` without `key = job_id`)"
         ))
     }
 
     pub(super) fn decided(row: i64) -> Self {
-        Self(format!(
+        Self::because(&format!(
             "may have taken effect, has a failure job, or was stopped; see `handstamp dlq show {row}`, or use a new id"
         ))
     }
 
+    /// Every variant that can hold a typed cause puts a text of its own first, which would be false here.
     pub(super) fn into_error(self) -> sqlx::Error {
-        sqlx::Error::Encode(self.into())
+        sqlx::Error::InvalidArgument(self.0)
     }
 }

@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use super::comparison::{self, Occasion, Submission};
 use super::{ResubmissionRefused, Submitter, insert, unattended, wakeups};
 use crate::db::{self, Dialect, Session, SqlxSession, Syntax, id_sequences};
-use crate::failure::{Condition, Failure, FailureKind};
+use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys, tenants};
 use handstamp_core::key::{Envelope, Key};
 use handstamp_core::message::Message;
@@ -273,7 +273,10 @@ async fn insert_one(
         }
         if attempt > 0 {
             require_consumer(session, consumer).await?;
-            if !insert::remove_closed_job(session, consumer, job).await? {
+            if !insert::remove_closed_job(session, consumer, job)
+                .await
+                .map_err(|error| with_grant(job, error))?
+            {
                 id_sequences::repair_in(session).await?;
             }
         }
@@ -286,6 +289,19 @@ async fn insert_one(
         }
     }
     Err(id_sequences::unwritten("dead_letters"))
+}
+
+/// Names the remedy if the role may insert jobs, but not compare one with the job that has its id.
+fn with_grant(job: &NewJob, error: sqlx::Error) -> sqlx::Error {
+    if job.has_fresh_id || Condition::of(&error) != Some(Condition::InsufficientPrivilege) {
+        return error;
+    }
+    let text = format!(
+        "a job with this id exists, and this role may not compare them; call the SQL function `submit` with a grant on \
+         `submit_as_owner`, or give it a worker's grants from `handstamp migrate --print --role NAME`: {}",
+        describe(&error)
+    );
+    sqlx::Error::Configuration(Failure::new(FailureKind::Configuration, text).into())
 }
 
 async fn park_collision(

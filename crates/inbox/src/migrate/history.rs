@@ -129,6 +129,11 @@ pub trait MigrationStore: TransactionStore {
     /// Returns an error message if the configured location of the tables is invalid.
     fn schema_error() -> Option<String>;
 
+    /// Returns why this connection finds no applied migration and must not migrate, if the database tells.
+    fn obstacle(
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<Option<String>>> + Send;
+
     /// Returns the statements of a migration's transaction, for the configured schema.
     fn migration_text(migration: &'static Migration) -> Cow<'static, str>;
 

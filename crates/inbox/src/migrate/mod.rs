@@ -23,6 +23,10 @@ use crate::db::{Timed as _, acquire, within};
 use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::transaction::{HOUSEKEEPING, Transaction};
 
+/// The minimum supported PostgreSQL version, as a `server_version_num`.
+#[cfg(feature = "postgres")]
+pub const OLDEST: i32 = 150_000;
+
 /// How often a process checks whether another has finished its migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -161,7 +165,13 @@ async fn read_version<DB: MigrationStore>(connection: &mut DB::Connection) -> Re
     }
     let limit = DB::STATEMENT_TIMEOUT;
     let version = within(limit, SchemaVersion::read::<DB>(connection)).await.map_err(unread)?;
-    if version.have > 0 || !within(limit, history::exists::<DB>(connection)).await.map_err(unread)? {
+    if version.have > 0 {
+        return Ok(version);
+    }
+    if let Some(text) = within(limit, DB::obstacle(connection)).await.map_err(unread)? {
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    if !within(limit, history::exists::<DB>(connection)).await.map_err(unread)? {
         return Ok(version);
     }
     // Another process may have just committed the first migration.

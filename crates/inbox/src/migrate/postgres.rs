@@ -3,9 +3,9 @@ use std::borrow::Cow;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres};
 
 use super::history::{LOCK_DEADLINE, Migration, include_migrations};
-use super::{MigrationStore, grants};
+use super::{MigrationStore, OLDEST, grants};
 use crate::compact::CollectTree as _;
-use crate::db::schema::{self, here, query_scalar};
+use crate::db::schema::{self, here, query_as, query_scalar};
 
 /// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.
 const LOCK: i64 = 0x6861_6e64_7374_6d70;
@@ -17,6 +17,19 @@ impl MigrationStore for Postgres {
 
     fn schema_error() -> Option<String> {
         schema::unusable()
+    }
+
+    async fn obstacle(connection: &mut PgConnection) -> sqlx::Result<Option<String>> {
+        let (version, encoding, is_hidden): (i32, String, bool) = query_as(
+            "SELECT current_setting('server_version_num')::int4, current_setting('server_encoding'),
+                    EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                            WHERE nspname = 'handstamp' AND relname = 'migrations' AND row_security_active(c.oid))",
+        )
+        .fetch_one(connection)
+        .await?;
+        let hidden = "row-level security hides the rows of handstamp.migrations from this role; have the owner run `ALTER \
+                      TABLE … DISABLE ROW LEVEL SECURITY` on each of the inbox tables, which `handstamp doctor` lists";
+        Ok(unsupported(version, &encoding).or_else(|| is_hidden.then(|| here(hidden).into_owned())))
     }
 
     fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
@@ -61,6 +74,15 @@ impl MigrationStore for Postgres {
     fn grants(role: &str) -> String {
         grants::script(role)
     }
+}
+
+/// Returns why a server of this version, or a database in this encoding, cannot hold the inbox.
+pub(crate) fn unsupported(version: i32, encoding: &str) -> Option<String> {
+    if version < OLDEST {
+        return Some(format!("the server is PostgreSQL {}; handstamp needs 15 or newer", version / 10_000));
+    }
+    let remedy = "handstamp needs a database created with ENCODING 'UTF8'";
+    (encoding != "UTF8").then(|| format!("the database encoding is {encoding}; {remedy}"))
 }
 
 /// Returns the existing tables that a migration alters, indexes or locks.

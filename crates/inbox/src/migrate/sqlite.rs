@@ -17,6 +17,10 @@ impl MigrationStore for Sqlite {
         None
     }
 
+    async fn obstacle(_: &mut SqliteConnection) -> sqlx::Result<Option<String>> {
+        Ok(None)
+    }
+
     fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
         Cow::Owned(migration.sql())
     }

@@ -26,10 +26,6 @@ pub trait ServerStore: TransactionStore {
     fn advice(refused: &sqlx::Error) -> &'static str;
 }
 
-/// The minimum supported PostgreSQL version, as a `server_version_num`.
-#[cfg(feature = "postgres")]
-pub const OLDEST: i32 = 150_000;
-
 /// What a usable server turned out to be.
 #[derive(Debug, Default)]
 pub struct ServerCheck {

@@ -90,8 +90,8 @@ pub struct TableInfo {
     pub name: String,
     /// Whether the table is unlogged, so that a server crash empties it.
     pub unlogged: bool,
-    /// Whether row-level security applies to the role.
-    pub row_security: bool,
+    /// `None` if row-level security is disabled, and otherwise whether it applies to the role.
+    pub row_security: Option<bool>,
     /// Whether autovacuum is disabled for the table.
     pub autovacuum_off: bool,
 }

@@ -140,7 +140,7 @@ fn skip_warning(disposition: Disposition) -> Option<&'static str> {
         }
         Disposition::Expired => "skipped an event that is older than pruned keys (`on_late = skip`)",
         Disposition::Collision => {
-            "skipped a message whose event key was applied with another payload or message key (`on_collision = skip`)"
+            "skipped a message whose event key was applied with another payload, message key or tenant (`on_collision = skip`)"
         }
         _ => return None,
     })

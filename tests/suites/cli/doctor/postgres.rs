@@ -109,7 +109,7 @@ async fn a_superuser_is_a_warning() {
 }
 
 #[tokio::test]
-async fn policies_are_reported_only_for_affected_roles() {
+async fn row_security_is_reported_under_any_role() {
     let (database, cli) = fixture().await;
     let role = Role::create(&database).await;
     role.grant().await;
@@ -117,7 +117,7 @@ async fn policies_are_reported_only_for_affected_roles() {
     let printed = ["handstamp.inbox", role.name.as_str(), "DISABLE ROW LEVEL SECURITY"];
     Findings::of(&role.cli(), []).await.assert("row_security", "danger", &printed);
     // Superusers see everything.
-    assert!(!Findings::of(&cli, []).await.has("row_security"));
+    Findings::of(&cli, []).await.assert("row_security", "warning", &["DISABLE ROW LEVEL SECURITY"]);
     role.drop().await;
 }
 

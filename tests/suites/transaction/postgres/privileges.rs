@@ -235,6 +235,40 @@ async fn the_documented_grants_suffice_for_the_sql_functions_and_expose_no_job()
 }
 
 #[tokio::test]
+async fn a_role_that_may_only_insert_is_told_the_grant_for_repeating_a_job() {
+    let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    grant(&service, "GRANT INSERT ON {dead_letters}, {timers} TO shop; GRANT SELECT ON {consumers} TO shop")
+        .await;
+    let in_sql = async || {
+        sqlx::raw_sql("SELECT handstamp.submit('Credits', '5', id => 'a')").execute(&service.pool).await
+    };
+    let in_rust = async || {
+        let job = handstamp::Job::untyped("Credits", &5).id("b");
+        handstamp::Outbox::without_relay().submit(&mut *service.pool.acquire().await?, job).await
+    };
+    in_sql().await.unwrap();
+    in_rust().await.unwrap();
+    let error = in_rust().await.unwrap_err().to_string();
+    assert!(error.contains("handstamp migrate --print --role"), "{error}");
+    let error = in_sql().await.unwrap_err();
+    let (_, remedy) = error.as_database_error().unwrap().message().split_once("run ").expect("a remedy");
+    execute(service.database(), remedy).await;
+    in_sql().await.unwrap();
+}
+
+#[tokio::test]
+async fn row_security_that_hides_the_migrations_is_named() {
+    let service = Service::new().await;
+    let sql = migration_sql::<Postgres>(&service.role, 0);
+    sqlx::raw_sql(AssertSqlSafe(sql)).execute(&service.database().pool).await.unwrap();
+    execute(service.database(), "ALTER TABLE {migrations} ENABLE ROW LEVEL SECURITY").await;
+    for result in [migrate(&service.pool).await, require_migrated(&service.pool).await] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("row-level security hides") && !error.contains("empty"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn privileges_on_the_tables_suffice_for_the_sql_functions() {
     let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
     let script = "GRANT INSERT ON {outbox}, {sink_outbox}, {timers} TO shop;

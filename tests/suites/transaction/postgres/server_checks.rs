@@ -19,9 +19,11 @@ async fn a_non_utf8_database_is_refused() {
     let name = format!("transaction_{}", Uuid::now_v7().simple());
     administer(format!("CREATE DATABASE {name} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")).await;
     let pool = PgPool::connect_with(server().database(&name)).await.unwrap();
-    let failure = examine(&pool).await.unwrap_err();
+    let failures = [examine(&pool).await.unwrap_err(), handstamp::migrate(&pool).await.unwrap_err()];
     pool.close().await;
     administer(format!("DROP DATABASE {name} WITH (FORCE)")).await;
-    assert_eq!(failure.kind(), FailureKind::Configuration);
-    assert!(failure.to_string().contains("LATIN1"), "{failure}");
+    for failure in failures {
+        assert_eq!(failure.kind(), FailureKind::Configuration);
+        assert!(failure.to_string().contains("LATIN1; handstamp needs"), "{failure}");
+    }
 }

@@ -159,7 +159,7 @@ FROM pg_catalog.pg_database d WHERE datname = current_database() AND datconnlimi
      AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user)";
 
 const TABLES: &str = "
-SELECT 'handstamp.' || c.relname, c.relpersistence = 'u', row_security_active(c.oid),
+SELECT 'handstamp.' || c.relname, c.relpersistence = 'u', CASE WHEN c.relrowsecurity THEN row_security_active(c.oid) END,
        EXISTS (SELECT FROM pg_options_to_table(c.reloptions)
                WHERE option_name = 'autovacuum_enabled' AND NOT option_value::bool)
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace

@@ -4,11 +4,12 @@ mod pooler;
 use sqlx::{PgConnection, Pool, Postgres, Row as _};
 
 use super::server_info::Pooling;
-use super::{CHECK_THE_ADDRESS, OLDEST, ServerCheck, ServerStore};
+use super::{CHECK_THE_ADDRESS, ServerCheck, ServerStore};
 use crate::db::citus::Cluster;
 use crate::db::schema::raw_sql;
 use crate::db::{Dialect as _, acquire, within};
 use crate::failure::{Failure, FailureKind};
+use crate::migrate::postgres::unsupported;
 
 impl ServerStore for Postgres {
     async fn examine(pool: &Pool<Postgres>) -> Result<ServerCheck, Failure> {
@@ -17,14 +18,8 @@ impl ServerStore for Postgres {
         let Settings { version, encoding, fsync, recovering } =
             settings.await.map_err(|error| Failure::environment("reading the server's settings", error))?;
         drop(connection);
-        let refuse = |text: String| Err(Failure::new(FailureKind::Configuration, text));
-        if version < OLDEST {
-            let major = version / 10_000;
-            return refuse(format!("the server is PostgreSQL {major}; handstamp needs 15 or newer"));
-        }
-        if encoding != "UTF8" {
-            let text = "handstamp needs a database created with ENCODING 'UTF8'";
-            return refuse(format!("the database encoding is {encoding}; {text}"));
+        if let Some(text) = unsupported(version, &encoding) {
+            return Err(Failure::new(FailureKind::Configuration, text));
         }
         if recovering {
             let text =
