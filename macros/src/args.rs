@@ -74,6 +74,12 @@ fn advice(name: &str) -> Option<&'static str> {
         "topic" | "topics" => Some("pass the topic to the worker, as in `.consume::<handler>(\"orders\")`"),
         "group" => Some("a handler's Kafka group is its consumer's name; to choose another, call `.group_for::<handler>(\"name\")` on the worker"),
         "replaces" | "predecessor" => Some("to take over from another consumer, give the worker a `Predecessor`"),
+        "backoff" | "jitter" => Some(
+            "retries always back off exponentially, until `retry_for` ends; to choose one delay, return `handstamp::retry_after`",
+        ),
+        "dry" | "shadow" => Some(
+            "a handler always commits; try it with `handstamp::testing`, or under another consumer name on a copy of the database",
+        ),
         "unique" => Some("to run a job only once, submit it with `Job::id`"),
         "priority" => Some(
             "jobs have no priorities: give bulk jobs one `Job::key` and `order = none`, so that others do not wait behind them, \
@@ -140,6 +146,8 @@ impl Args {
                 advice.to_owned()
             } else if meant.is_empty() {
                 "the documentation of `#[idempotent]` lists the options".to_owned()
+            } else if meant == ["attempts"] {
+                "did you mean `attempts`? It needs `retry_for`, as in `attempts = 5, retry_for = \"24 hours\"`".to_owned()
             } else {
                 format!("did you mean `{}`?", meant.join("` or `"))
             };

@@ -139,7 +139,18 @@ fn implementation(model: &Model) -> TokenStream {
     let gets_tombstones = handler.extractors().any(|(ty, _)| mentions(ty, "Option")).then(
         || quote_spanned!(name.span()=> const _: () = #root::__private::assert_tombstones_arrive::<#name>();),
     );
+    let knows_caller = handler.extractors().find(|(ty, _)| mentions(ty, "Caller")).map(|(ty, _)| {
+        respan(quote!(const _: () = #root::__private::assert_caller_is_known::<#name>();), ty.span())
+    });
+    let key_name = model.key.shorthand().map(|shorthand| {
+        quote!(const KEY_NAME: ::core::option::Option<&'static ::core::primitive::str> = ::core::option::Option::Some(#shorthand);)
+    });
+    let require = respan(
+        quote!(fn require<C: #root::__private::Condition>() { const { #root::__private::assert_condition::<C>() } }),
+        name.span(),
+    );
     quote! {
+        #knows_caller
         #takes_no_payload
         #gets_tombstones
         #takes
@@ -151,6 +162,7 @@ fn implementation(model: &Model) -> TokenStream {
         #impl_token #root::Handler for #name {
             const CONSUMER: &'static ::core::primitive::str = #consumer;
             const KEY: #root::__private::KeySource = #key;
+            #key_name
             #format
             #filter
             #event_time
@@ -159,6 +171,7 @@ fn implementation(model: &Model) -> TokenStream {
             #around
             #on_dead
             type Arguments = #arguments;
+            #require
             #call
             #check
         }

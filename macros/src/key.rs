@@ -326,6 +326,18 @@ impl Key {
         matches!(self.definition(), Self::Header(_) | Self::HttpHeader(_) | Self::Json(_))
     }
 
+    /// Returns the name of the recipe that is the whole key.
+    pub fn shorthand(&self) -> Option<&'static str> {
+        let recipe =
+            |key: &Self| if let Self::FromRecipe(recipe, _) = key { Some(recipe.name) } else { None };
+        match self {
+            Self::Composite(parts) => {
+                recipe(parts.first()?).filter(|name| parts.iter().all(|part| recipe(part) == Some(name)))
+            }
+            key => recipe(key),
+        }
+    }
+
     pub fn is_request(&self) -> bool {
         self.contains(|key| matches!(key, Self::FromRecipe(recipe, _) if recipe.name == REQUEST))
     }

@@ -229,6 +229,12 @@ where
     N: FromStr<Err: Display> + PartialOrd,
 {
     let tokens: TokenStream = input.parse()?;
+    if parse2::<Path>(tokens.clone()).is_ok() {
+        return Err(Error::new_spanned(
+            tokens,
+            format!("{message}; write a literal, because an attribute cannot read a constant"),
+        ));
+    }
     parse2::<LitInt>(tokens.clone())
         .and_then(|literal| literal.base10_parse::<N>())
         .ok()
@@ -255,6 +261,11 @@ fn park_limit(input: ParseStream) -> Result<u32> {
 }
 
 fn workers(input: ParseStream) -> Result<u16> {
+    if let Ok(constant) = parse2::<Path>(input.fork().parse()?) {
+        let message = "`workers` must be a literal, because an attribute cannot read a constant; to set it at run time, call \
+                       `.limits_for::<handler>(Limits::default().workers(…))` on the worker";
+        return Err(Error::new_spanned(constant, message));
+    }
     integer(input, 1..=1_000, "`workers` must be an integer from 1 to 1,000")
 }
 

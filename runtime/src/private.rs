@@ -10,13 +10,14 @@ pub use handstamp_flow::{OnEqual, OnFailure, OnGap, OnUnknown, Order, Versions};
 pub use handstamp_inbox::api::follow_up::{FailureHandler, JobArgument};
 pub use handstamp_inbox::api::handler::adapter::{Adapter, Savepoint, boxed};
 pub use handstamp_inbox::api::handler::generated::{
-    Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
+    Checked, Condition, Findings, Matches, ReadKey, Takes, assert_condition, assert_name_is_free, checked,
+    hooked, key, matches,
 };
 pub use handstamp_inbox::api::handler::{
     OnCollision, OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, Outcome, StartAt,
 };
 pub use handstamp_inbox::api::request::returned;
-pub use handstamp_inbox::api::{Hook, assert_tombstones_arrive, hook_state};
+pub use handstamp_inbox::api::{Hook, assert_caller_is_known, assert_tombstones_arrive, hook_state};
 pub use handstamp_inbox::transaction::Isolation;
 pub use handstamp_macros::beside;
 

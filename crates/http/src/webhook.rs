@@ -15,6 +15,7 @@ use crate::target::{BoundTarget, HasArguments};
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_core::tenant::TenantSource;
 use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::handler::generated::Condition;
 use handstamp_inbox::api::{DatabaseOf, NeedsOf};
 use handstamp_inbox::apply::Consumer;
 
@@ -96,6 +97,15 @@ impl<H: Handler<Arguments: Arguments>, const NAMES_HEADERS: bool> Webhook<H, NAM
     ///
     /// A handler that can read any header compiles only with this call, even if the list is empty. That is one which takes
     /// `Headers`, `Message` or your own extractor, or has `with(…)` or `around`.
+    ///
+    /// ```compile_fail,E0080
+    /// # use handstamp::{Headers, Signature, idempotent, webhook};
+    /// #[idempotent(consumer = "stripe", key = stripe)]
+    /// async fn paid(_: Headers, _: &mut sqlx::PgConnection) -> sqlx::Result<()> { Ok(()) }
+    ///
+    /// # let (pool, signature) = (sqlx::PgPool::connect_lazy("").unwrap(), Signature::stripe("secret").unwrap());
+    /// let route: axum::routing::MethodRouter = axum::routing::post(webhook::<paid>(&pool, signature));
+    /// ```
     #[must_use]
     pub fn keep_headers(mut self, names: &[&'static str]) -> Webhook<H, true> {
         Arc::make_mut(&mut self.receiver).headers.added.extend(names);
@@ -113,19 +123,24 @@ const fn may_read_any_header<H: Handler<Arguments: Arguments>>() -> bool {
         || H::AROUND.is_some()
 }
 
+impl<H: Handler<Arguments: Arguments>, const NAMES_HEADERS: bool> Condition for Webhook<H, NAMES_HEADERS> {
+    const VIOLATION: Option<&'static str> = if NAMES_HEADERS || !may_read_any_header::<H>() {
+        None
+    } else {
+        Some(
+            "this webhook's handler can read any header, but gets only the named ones; add `.keep_headers(&[…])` to its \
+             route, with those that its code reads",
+        )
+    };
+}
+
 impl<H: Handler<Arguments: Arguments>, S, const NAMES_HEADERS: bool> axum::handler::Handler<(), S>
     for Webhook<H, NAMES_HEADERS>
 {
     type Future = Pin<Box<dyn Future<Output = Response> + Send>>;
 
     fn call(self, request: Request, _: S) -> Self::Future {
-        const {
-            assert!(
-                NAMES_HEADERS || !may_read_any_header::<H>(),
-                "this webhook's handler can read any header, but gets only the named ones; add `.keep_headers(&[…])` to its \
-                 route, with those that its code reads"
-            );
-        }
+        H::require::<Self>();
         self.receiver.call(request)
     }
 }

@@ -16,7 +16,7 @@ pub fn parse(text: &str) -> Result<(u32, u64), &'static str> {
     let (calls, period) = text.split_once(" per ").ok_or(SHAPE)?;
     if period.contains(" per ") {
         return Err(
-            "a rate has one period; for a limit on each tenant, use `per_tenant(rate_limit = \"5 per second\")`",
+            "a rate has one period, and no limit per key exists; for a limit on each tenant, use `per_tenant(rate_limit = \"5 per second\")`",
         );
     }
     let period =

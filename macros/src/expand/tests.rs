@@ -42,6 +42,9 @@ fn expands_to_a_type_with_the_functions_name() {
                     "event_id",
                 );
                 type Arguments = (<Self as ::handstamp::__private::Takes<()>>::Argument, ());
+                fn require<C: ::handstamp::__private::Condition>() {
+                    const { ::handstamp::__private::assert_condition::<C>() }
+                }
                 type Access = PgConnection;
                 type Output = sqlx::Result<()>;
                 fn call(
@@ -75,6 +78,7 @@ fn the_expansion_page_is_current() {
          - A braced struct is not in the value namespace, so the type and the function can share a name.\n\
          - Each argument has its own `Takes` impl, so an invalid extractor is reported at its type.\n\
          - `JobArgument` names the `Json<T>` argument, so that `Job::new` can check a payload's type.\n\
+         - `fn require` has the span of the function's name, so a webhook that lacks `keep_headers` is reported there.\n\
          - `fn call` has the span of `async`, so a future that is not `Send` is reported there.\n"
     );
     expect_file!["../../../docs/internals/expansion.md"].assert_eq(&page);
@@ -121,6 +125,9 @@ fn an_effects_handler_is_called_synchronously() {
                 const OPTIONS: ::handstamp::__private::Options = ::handstamp::__private::Options::new()
                     .on_collision(::handstamp::__private::OnCollision::Off);
                 type Arguments = (<Self as ::handstamp::__private::Takes<()>>::Argument, ());
+                fn require<C: ::handstamp::__private::Condition>() {
+                    const { ::handstamp::__private::assert_condition::<C>() }
+                }
                 type Access = Effects;
                 type Output = Result<(), BoxError>;
                 fn call(
@@ -202,6 +209,9 @@ fn options_cfgs_and_raw_identifiers_are_expanded() {
                     <Self as ::handstamp::__private::Takes<()>>::Argument,
                     (<Self as ::handstamp::__private::Takes<((),)>>::Argument, ()),
                 );
+                fn require<C: ::handstamp::__private::Condition>() {
+                    const { ::handstamp::__private::assert_condition::<C>() }
+                }
                 type Access = Inbox<Postgres>;
                 type Output = Result<(), BoxError>;
                 fn call(

@@ -191,10 +191,7 @@ impl<DB: Store> LogSupervisor<DB> {
                 .await
                 .map_err(WorkerError::startup)?;
             let copies = if self.copies { "; dead letters are copied to <topic>.dlq" } else { "" };
-            info!(
-                "{}{copies}",
-                banner::line(&registration, &consumer.spec().options, &DB::qualify("handstamp"))
-            );
+            info!("{}{copies}", banner::line(&registration, consumer.spec(), &DB::qualify("handstamp")));
         }
         for topic in topics(&self.reading) {
             let of_topic = self.reading.iter().filter(|subscription| subscription.topic == topic);

@@ -91,11 +91,7 @@ impl<DB: Store> WorkerConsumer<DB> {
         };
         info!(
             "{}",
-            banner::line(
-                &handler.registration(None, &queues),
-                &handler.spec().options,
-                &DB::qualify("handstamp")
-            )
+            banner::line(&handler.registration(None, &queues), handler.spec(), &DB::qualify("handstamp"))
         );
         if self.group.is_none() && !queues.is_empty() {
             startup::warn_of_unread_topics(pool, handler.name()).await?;

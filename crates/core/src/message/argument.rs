@@ -35,6 +35,9 @@ pub trait Argument: Sized + Send {
     /// As `FromMessage::READS_HEADERS`.
     #[doc(hidden)]
     const READS_HEADERS: bool = false;
+    /// As `FromMessage::NEEDS_REQUEST`.
+    #[doc(hidden)]
+    const NEEDS_REQUEST: bool = false;
     /// As `FromMessage::WANTS_TOMBSTONES`.
     #[doc(hidden)]
     const WANTS_TOMBSTONES: bool = false;
@@ -81,6 +84,7 @@ impl<T: FromMessage> Argument for T {
     const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
     const WANTS_TOMBSTONES: bool = <T as FromMessage>::WANTS_TOMBSTONES;
     const READS_PROTOBUF: bool = <T as FromMessage>::READS_PROTOBUF;
+    const NEEDS_REQUEST: bool = <T as FromMessage>::NEEDS_REQUEST;
     const READS_HEADERS: bool = <T as FromMessage>::READS_HEADERS;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
@@ -106,6 +110,7 @@ impl<T: FromMessage> Argument for Vec<T> {
     const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
     const WANTS_TOMBSTONES: bool = <T as FromMessage>::WANTS_TOMBSTONES;
     const READS_PROTOBUF: bool = <T as FromMessage>::READS_PROTOBUF;
+    const NEEDS_REQUEST: bool = <T as FromMessage>::NEEDS_REQUEST;
     const READS_HEADERS: bool = <T as FromMessage>::READS_HEADERS;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
@@ -182,6 +187,9 @@ pub trait Arguments: Sized + Send {
     /// As `FromMessage::READS_HEADERS`.
     #[doc(hidden)]
     const READS_HEADERS: bool = false;
+    /// As `FromMessage::NEEDS_REQUEST`.
+    #[doc(hidden)]
+    const NEEDS_REQUEST: bool = false;
     /// As `FromMessage::WANTS_TOMBSTONES`.
     #[doc(hidden)]
     const WANTS_TOMBSTONES: bool = false;
@@ -228,6 +236,7 @@ impl<A: Argument, R: Arguments> Arguments for (A, R) {
     const NEEDS_MESSAGE_KEY: bool = A::NEEDS_MESSAGE_KEY || R::NEEDS_MESSAGE_KEY;
     const WANTS_TOMBSTONES: bool = A::WANTS_TOMBSTONES || R::WANTS_TOMBSTONES;
     const READS_PROTOBUF: bool = A::READS_PROTOBUF || R::READS_PROTOBUF;
+    const NEEDS_REQUEST: bool = A::NEEDS_REQUEST || R::NEEDS_REQUEST;
     const READS_HEADERS: bool = A::READS_HEADERS || R::READS_HEADERS;
 
     fn read(message: &Message, key: &Key) -> Result<Self::Each, BoxError> {

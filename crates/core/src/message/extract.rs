@@ -31,13 +31,15 @@ use crate::key::Key;
 ///     Ok(())
 /// }
 /// ```
+// The same text as for `Argument`, because rustc reports either, depending on where the handler is named.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be read from a message",
     label = "not an extractor",
-    note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), or implement \
-            `handstamp::FromMessage`",
-    note = "`axum::Json` and `axum::extract::State` read HTTP requests: a handler takes `handstamp::Json` and \
-            `handstamp::State`"
+    note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), `EventId` for the event's id, or \
+            implement `handstamp::FromMessage`",
+    note = "axum's extractors do not work here: take `handstamp::Json`, `handstamp::State`, `PathParams` for `Path` \
+            and `Query`, and `Caller` for the user",
+    note = "an extractor that authenticates goes in the scope function of `Endpoint::new`"
 )]
 pub trait FromMessage: Sized + Send {
     /// Whether the extractor requires a payload. If so, `on_tombstone` handles tombstones and the handler
@@ -61,6 +63,10 @@ pub trait FromMessage: Sized + Send {
     /// Whether the extractor may read any header. If so, a webhook's route must name those that it needs.
     #[doc(hidden)]
     const READS_HEADERS: bool = true;
+
+    /// Whether only a request has the value. If so, the handler compiles only with `key = idempotency_key`.
+    #[doc(hidden)]
+    const NEEDS_REQUEST: bool = false;
 
     /// Whether the extractor has a value for a tombstone. If so, the handler compiles only if one can reach it.
     #[doc(hidden)]
@@ -181,6 +187,7 @@ macro_rules! tuple {
             const WANTS_TOMBSTONES: bool = $($value::WANTS_TOMBSTONES)||*;
             const READS_PROTOBUF: bool = $($value::READS_PROTOBUF)||*;
             const READS_HEADERS: bool = $($value::READS_HEADERS)||*;
+            const NEEDS_REQUEST: bool = $($value::NEEDS_REQUEST)||*;
 
             fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
                 Ok(($($value::from_message(message, key)?),*))
@@ -204,6 +211,7 @@ impl<T: FromMessage> FromMessage for Option<T> {
     };
     const READS_PROTOBUF: bool = T::READS_PROTOBUF;
     const READS_HEADERS: bool = T::READS_HEADERS;
+    const NEEDS_REQUEST: bool = T::NEEDS_REQUEST;
     const NEEDS_POSITION: bool = T::NEEDS_POSITION;
     const TAKES_PERIOD: bool = T::TAKES_PERIOD;
     const NEEDS_MESSAGE_KEY: bool = T::NEEDS_MESSAGE_KEY;

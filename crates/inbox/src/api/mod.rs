@@ -20,5 +20,5 @@ pub use self::confirm::confirm_call;
 pub use self::hook::{Hook, Next, hook_state};
 pub use self::inbox::Inbox;
 pub use self::limits::Limits;
-pub use self::spec::{DatabaseOf, HandlerSpec, NeedsOf, assert_tombstones_arrive};
+pub use self::spec::{DatabaseOf, HandlerSpec, NeedsOf, assert_caller_is_known, assert_tombstones_arrive};
 pub use self::store::Store;

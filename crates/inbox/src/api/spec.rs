@@ -29,6 +29,8 @@ pub struct HandlerSpec {
     pub consumer: &'static str,
     pub path: &'static str,
     pub key: KeySource,
+    /// The shorthand by which the attribute names the key, if any.
+    pub(crate) key_name: Option<&'static str>,
     pub format: Option<Format>,
     pub(crate) type_id: TypeId,
     pub filter: Filter,
@@ -108,12 +110,14 @@ impl HandlerSpec {
     }
 
     pub(crate) fn of<H: Handler<Arguments: Arguments>>() -> Self {
-        // The attribute checks this earlier, unless an alias hides the `Option`.
+        // The attribute checks this earlier, unless an alias hides the `Option` or the `Caller`.
         const { assert_tombstones_arrive::<H>() };
+        const { assert_caller_is_known::<H>() };
         Self {
             consumer: H::CONSUMER,
             path: H::path(),
             key: H::KEY,
+            key_name: H::KEY_NAME,
             format: format_of::<H>(),
             type_id: TypeId::of::<H>(),
             filter: H::FILTER,
@@ -134,6 +138,15 @@ impl HandlerSpec {
             extract: |message, key| Ok(Box::new(H::Arguments::read(message, key)?)),
         }
     }
+}
+
+/// Fails to compile if a handler takes `Caller`, but answers no requests.
+#[expect(clippy::missing_panics_doc, reason = "it runs at compile time")]
+pub const fn assert_caller_is_known<H: Handler<Arguments: Arguments>>() {
+    assert!(
+        H::OPTIONS.is_request || !H::Arguments::NEEDS_REQUEST,
+        "only a handler with `key = idempotency_key` has a `Caller`; remove it, and put the user in the payload or a header"
+    );
 }
 
 /// Fails to compile if a handler takes its payload as an `Option`, but no tombstone can reach it.

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use crate::api::HandlerSpec;
 use crate::api::handler::Options;
 use crate::consumers::Registration;
 use crate::timers::admin::describe_schedule;
@@ -9,7 +10,11 @@ use handstamp_core::duration::exact;
 use handstamp_flow::RateLimit;
 
 /// Returns a handler's sources, its key, and those of its declared options that differ from the defaults.
-pub fn line(consumer: &Registration<'_>, options: &Options, schema: &str) -> String {
+pub fn line(consumer: &Registration<'_>, spec: &HandlerSpec, schema: &str) -> String {
+    describe(consumer, spec.key_name, &spec.options, schema)
+}
+
+fn describe(consumer: &Registration<'_>, key_name: Option<&str>, options: &Options, schema: &str) -> String {
     let Registration { name, handler, topics, key_definition, group, .. } = consumer;
     let sources = match group {
         Some(group) => format!("[{}] in group {group}", topics.join(", ")),
@@ -18,7 +23,7 @@ pub fn line(consumer: &Registration<'_>, options: &Options, schema: &str) -> Str
         None => topics.join(", "),
     };
     let defaults = settings(&if options.is_request { Options::new().request() } else { Options::new() });
-    let mut shown = vec![format!("key = {key_definition}")];
+    let mut shown = vec![format!("key = {}", key_name.unwrap_or(key_definition))];
     shown.extend(settings(options).into_iter().filter(|setting| !defaults.contains(setting)));
     shown.extend((schema != "handstamp").then(|| format!("in schema {schema}")));
     format!("consumer {name}: {sources} → {handler}; {}", shown.join(", "))
@@ -90,15 +95,15 @@ mod tests {
             topics: &[],
             beside: &[],
         };
-        assert_eq!(line(&consumer, &Options::new(), "handstamp"), "consumer a: jobs → f; key = k");
+        assert_eq!(describe(&consumer, None, &Options::new(), "handstamp"), "consumer a: jobs → f; key = k");
         assert_eq!(
-            line(&consumer, &Options::new().request(), "handstamp"),
+            describe(&consumer, None, &Options::new().request(), "handstamp"),
             "consumer a: requests → f; key = k"
         );
         let mails = Options::new().lease_ms(30_000).rate_limit(5, 2_000).job_workers(20).order(Order::None);
         assert_eq!(
-            line(&consumer, &mails, "handstamp"),
-            "consumer a: jobs → f; key = k, effect = lease(30 seconds), on_unknown = park, \
+            describe(&consumer, Some("job_id"), &mails, "handstamp"),
+            "consumer a: jobs → f; key = job_id, effect = lease(30 seconds), on_unknown = park, \
              rate_limit = 5 per 2 seconds, workers = 20, order = none"
         );
     }

@@ -6,6 +6,7 @@ use crate::api::handler::{OnLate, OnOutOfRange, Options, StartAt};
 use crate::api::{HandlerSpec, Store};
 use crate::status::Caveat;
 use handstamp_core::key::KeySource;
+use handstamp_core::record::EVENT_ID;
 use handstamp_flow::{FailurePolicy, OnFailure, Order};
 
 /// How messages reach a handler.
@@ -86,22 +87,11 @@ fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
         (options.on_late == OnLate::Skip, "on_late", NEVER_LATE),
         (spec.event_time.is_some() || options.has_time_in_key, "event_time", NEVER_LATE),
     ];
-    // A worker runs a webhook's failed events like jobs, and those can be late.
-    let only_jobs = !is_webhook_key(&spec.key);
+    // A worker also runs a webhook's failed events, which can be late. Only a key that is the job's id says that it runs jobs.
+    let only_jobs = matches!(spec.key, KeySource::Header(EVENT_ID));
     let remedy = "Use `on_late = apply` instead, unless this handler serves webhooks too";
     ignored("jobs", "Remove it", without_broker(options).into_iter().chain(own))
         .chain(ignored("jobs", remedy, lateness).filter(move |_| only_jobs))
-}
-
-/// Returns whether the key is an HTTP header, or one of Stripe's.
-fn is_webhook_key(key: &KeySource) -> bool {
-    match key {
-        KeySource::HttpHeader(_)
-        | KeySource::Uuid(KeySource::HttpHeader(_))
-        | KeySource::Json("/id" | "/data/object/id") => true,
-        KeySource::Composite(parts) => parts.iter().any(is_webhook_key),
-        _ => false,
-    }
 }
 
 fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {

@@ -122,3 +122,18 @@ impl<E: Into<BoxError>> HookOutcome for Result<(), E> {
 pub fn hooked<'a>(hook: impl Future<Output: HookOutcome> + Send + 'a) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async { hook.await.into_result() })
 }
+
+/// What one use of a handler requires of it, for [`Handler::require`](super::Handler::require).
+pub trait Condition {
+    /// The compile error, if the handler does not meet it.
+    const VIOLATION: Option<&'static str>;
+}
+
+/// Fails to compile unless the condition holds.
+#[expect(clippy::missing_panics_doc, reason = "it runs at compile time")]
+#[track_caller]
+pub const fn assert_condition<C: Condition>() {
+    if let Some(violation) = C::VIOLATION {
+        panic!("{}", violation);
+    }
+}

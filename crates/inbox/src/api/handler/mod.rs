@@ -30,6 +30,9 @@ pub trait Handler: Send + Sync + 'static {
     /// Where a message's key comes from.
     #[doc(hidden)]
     const KEY: KeySource;
+    /// The shorthand by which the attribute names the key, such as `job_id`.
+    #[doc(hidden)]
+    const KEY_NAME: Option<&'static str> = None;
     /// The declared payload format, if any.
     #[doc(hidden)]
     const FORMAT: Option<Format> = None;
@@ -73,6 +76,12 @@ pub trait Handler: Send + Sync + 'static {
         std::any::type_name::<Self>()
     }
 
+    /// Fails to compile unless the condition holds. The attribute repeats this body, so that the error points at the function.
+    #[doc(hidden)]
+    fn require<C: generated::Condition>() {
+        const { generated::assert_condition::<C>() }
+    }
+
     /// Calls the function.
     #[doc(hidden)]
     fn call(
@@ -100,6 +109,7 @@ pub trait Handler: Send + Sync + 'static {
 #[diagnostic::on_unimplemented(
     message = "an idempotent handler cannot return `{Self}`",
     label = "expected `Result<(), E>` where `E: Into<Box<dyn Error + Send + Sync>>`",
+    note = "to send an event or a job, take `&mut Inbox<…>`, and call `inbox.publish(record)` or `inbox.submit(job)`",
     note = "only a handler with `key = idempotency_key` returns a response"
 )]
 pub trait Outcome: Send {

@@ -13,6 +13,8 @@ use handstamp_core::message::{FromMessage, Headers, Message};
 pub struct Caller(pub String);
 
 impl FromMessage for Caller {
+    const NEEDS_REQUEST: bool = true;
+
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
         Ok(Self(text(&message.headers(), CALLER).ok_or("only a request has a `Caller`")?.to_owned()))
     }
