@@ -1,6 +1,7 @@
 //! Splits a handler into its constants and its code. Only this file is compiled once per handler.
 
 use std::any::{Any, TypeId};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
@@ -11,6 +12,7 @@ use super::request::{self, Reply};
 use super::{Access, Hook, Inbox, Store};
 use crate::failure::{Failure, FailureKind};
 use crate::status::heartbeats::ReapplyTerms;
+use crate::transaction::IDLE_MARGIN;
 use handstamp_core::error::BoxError;
 use handstamp_core::filter::Filter;
 use handstamp_core::format::Format;
@@ -39,6 +41,8 @@ pub struct HandlerSpec {
     /// The options as declared. `Consumer::options` returns the effective ones.
     pub options: Options,
     pub on_dead: Option<FailureHandler>,
+    /// How long a call can take before the server may have ended its transaction.
+    pub(crate) expiry: Duration,
     pub(crate) span: Span,
     pub(crate) needs_payload: bool,
     pub(crate) reads_protobuf: bool,
@@ -125,6 +129,11 @@ impl HandlerSpec {
             versions: H::VERSIONS,
             options: H::OPTIONS,
             on_dead: H::ON_DEAD,
+            expiry: if is_remote::<DatabaseOf<H>>() {
+                H::OPTIONS.timeout.saturating_add(IDLE_MARGIN)
+            } else {
+                Duration::MAX
+            },
             span: H::Arguments::SPAN,
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
             reads_protobuf: H::Arguments::READS_PROTOBUF,

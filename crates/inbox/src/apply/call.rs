@@ -1,10 +1,12 @@
 use std::any::Any;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::instance::HandlerInstance;
 use crate::api::spec::{Input, Target};
@@ -13,6 +15,9 @@ use crate::failure::{CancelCause, Failure, FailureKind, Panicked, report};
 use crate::transaction::SharedPool;
 use handstamp_core::error::BoxError;
 use handstamp_core::message::Message;
+
+/// A poll that takes this long has blocked its thread. A busy machine delays one by less.
+const BLOCKING_POLL: Duration = Duration::from_secs(1);
 
 /// Completes when the batch is cancelled.
 pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
@@ -96,30 +101,74 @@ fn is_intact<DB: Store>(inbox: &mut Inbox<DB>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs `work`, converting a timeout, panic or cancellation into a `Failure`.
+/// Runs `work` in a transaction, converting a timeout, panic or cancellation into a `Failure`.
 pub(super) async fn limited<T>(
     spec: &HandlerSpec,
     work: impl Future<Output = Result<T, Failure>>,
     cancel: Cancel<'_>,
 ) -> Result<T, Failure> {
-    let limit = spec.options.timeout;
-    tokio::select! {
+    limited_by(spec, spec.expiry, work, cancel).await
+}
+
+/// Like [`limited`], for an external call. Its result counts whenever it arrives.
+pub(super) async fn limited_outside<T>(
+    spec: &HandlerSpec,
+    work: impl Future<Output = Result<T, Failure>>,
+    cancel: Cancel<'_>,
+) -> Result<T, Failure> {
+    limited_by(spec, Duration::MAX, work, cancel).await
+}
+
+/// No timer can interrupt `work` while it blocks its thread. If it returns after `expiry`, the server has ended its transaction.
+async fn limited_by<T>(
+    spec: &HandlerSpec,
+    expiry: Duration,
+    work: impl Future<Output = Result<T, Failure>>,
+    cancel: Cancel<'_>,
+) -> Result<T, Failure> {
+    let (mut work, mut longest_poll) = (pin!(AssertUnwindSafe(work).catch_unwind()), Duration::ZERO);
+    let started = Instant::now();
+    let timed = poll_fn(|context| {
+        let polled_at = Instant::now();
+        let polled = work.as_mut().poll(context);
+        longest_poll = longest_poll.max(polled_at.elapsed());
+        polled
+    });
+    let outcome = tokio::select! {
         biased;
-        outcome = AssertUnwindSafe(work).catch_unwind() => {
-            outcome.unwrap_or_else(|panic| Err(panicked(spec, &*panic)))
-        }
-        () = cancel => Err(cancelled()),
-        () = sleep(limit) => {
-            let advice = if SharedPool::current().is_some_and(|pool| pool.is_full()) {
-                ", while the pool had no free connection; if it waited for one, use the handler's own connection or \
-                 raise `max_connections`, and otherwise make it faster or raise its `timeout`"
-            } else {
-                "; make it faster or raise its `timeout`"
-            };
-            let text = format!("the handler {} timed out after {limit:?}{advice}", spec.path);
-            Err(Failure::new(FailureKind::Handler, text))
-        }
+        outcome = timed => Some(outcome),
+        () = cancel => return Err(cancelled()),
+        () = sleep(spec.options.timeout) => None,
+    };
+    let blocked = Some(longest_poll).filter(|poll| *poll >= BLOCKING_POLL);
+    match outcome {
+        Some(Err(panic)) => Err(panicked(spec, &*panic)),
+        Some(Ok(result)) if blocked.is_none() || started.elapsed() < expiry => result,
+        _ => Err(timed_out(spec, blocked, started.elapsed())),
     }
+}
+
+fn timed_out(spec: &HandlerSpec, blocked: Option<Duration>, elapsed: Duration) -> Failure {
+    let delay = elapsed.saturating_sub(spec.options.timeout);
+    let advice = if let Some(blocked) = blocked {
+        format!(
+            ", and blocked its thread for {:.1} s; move blocking code to `tokio::task::spawn_blocking`, or raise its `timeout`",
+            blocked.as_secs_f64()
+        )
+    } else if delay >= BLOCKING_POLL {
+        format!(
+            ", while its runtime stood still for at least {:.1} s; look for another task that blocks its thread",
+            delay.as_secs_f64()
+        )
+    } else if SharedPool::current().is_some_and(|pool| pool.is_full()) {
+        ", while the pool had no free connection; if it waited for one, use the handler's own connection or \
+         raise `max_connections`, and otherwise make it faster or raise its `timeout`"
+            .to_owned()
+    } else {
+        "; make it faster or raise its `timeout`".to_owned()
+    };
+    let text = format!("the handler {} timed out after {:?}{advice}", spec.path, spec.options.timeout);
+    Failure::new(FailureKind::Handler, text)
 }
 
 async fn classified<DB: Store>(result: Result<(), Failure>, inbox: &mut Inbox<DB>) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use std::sync::{PoisonError, RwLock};
 /// Handlers that take a database role that has no privileges on the inbox.
 pub(super) static CHANGES_ROLE: HandlerSet = HandlerSet::new();
 
-/// Handlers whose last call the worker failed to watch, as when they block its thread. Until one is quick again, they run
+/// Handlers whose last call the worker failed to watch, as when the pooler is full. Until one is quick again, they run
 /// without the server's lock timeout, or each slow call would run twice.
 pub(super) static UNOBSERVED: HandlerSet = HandlerSet::new();
 

@@ -1,24 +1,27 @@
 //! Watches the lock waits of an inbox transaction from another connection. [`LockWatch`] makes the decisions.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Pool};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::TransactionStore;
 use super::claim::ClaimStore;
+use super::lock_observer::ObservedCall;
 use crate::compact::spawn_boxed;
 use crate::db::within;
 use crate::failure::{Failure, FailureKind, LockConflict};
+use handstamp_core::sync::lock;
 use handstamp_flow::{Interruption, LockLimits, LockProbe, LockWatch, Millis};
 
 /// How long a probe waits for an exhausted pool before it opens a connection of its own.
 /// Short, because the calls that it must watch may hold every connection.
 const POOL_TIMEOUT: Duration = Duration::from_millis(100);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A transaction, and the limits on its lock waits.
 #[derive(Clone, Copy, Debug, Default)]
@@ -74,8 +77,7 @@ pub trait LockStore: ClaimStore {
 pub(crate) struct LockWatcher<DB: TransactionStore> {
     pool: Pool<DB>,
     watched: Watched,
-    watch: LockWatch,
-    started: Instant,
+    call: Arc<ObservedCall<DB>>,
     /// Whether the call continues although its result no longer counts.
     is_in_grace: bool,
 }
@@ -91,13 +93,7 @@ impl<DB: TransactionStore> LockWatcher<DB> {
     }
 
     fn of(pool: &Pool<DB>, watched: Watched) -> Self {
-        Self {
-            pool: pool.clone(),
-            watched,
-            watch: LockWatch::new(watched.limits),
-            started: Instant::now(),
-            is_in_grace: false,
-        }
+        Self { pool: pool.clone(), watched, call: ObservedCall::new(pool, &watched), is_in_grace: false }
     }
 
     /// Runs `work`, and replaces its result if it waited too long for a lock. The caller must then roll back.
@@ -105,6 +101,7 @@ impl<DB: TransactionStore> LockWatcher<DB> {
         mut self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
+        self.call.register();
         let ended = tokio::select! {
             biased;
             result = work => Ok(result),
@@ -113,7 +110,7 @@ impl<DB: TransactionStore> LockWatcher<DB> {
         let interruption = match ended {
             Err(interruption) => interruption,
             // This includes timeouts, and errors whose cause the handler did not keep.
-            Ok(Err(failure)) if failure.kind() == FailureKind::Handler && self.watch.was_waiting() => {
+            Ok(Err(failure)) if failure.kind() == FailureKind::Handler && self.watch().was_waiting() => {
                 Interruption::LockWait
             }
             Ok(Err(failure)) if failure.kind() == FailureKind::Handler && self.is_in_grace => {
@@ -125,7 +122,7 @@ impl<DB: TransactionStore> LockWatcher<DB> {
                 return Err(failure);
             }
             Ok(Err(failure)) if failure.kind() != FailureKind::Rejected => return Err(failure),
-            Ok(result) => match self.watch.ended(self.now()) {
+            Ok(result) => match self.ended() {
                 None => return result,
                 Some(interruption) => interruption,
             },
@@ -154,32 +151,48 @@ impl<DB: TransactionStore> LockWatcher<DB> {
 
     async fn commit_interruption(&mut self) {
         let (patience, deadlock) = (self.watched.commit_patience, self.watched.commit_deadlock);
-        let watch = |patience| LockWatch::new(LockLimits { patience, ..LockLimits::default() });
         // A deferred trigger could catch a deadlock error, but not a cancellation before it.
         if let Some(early) =
             deadlock.map(|Millis(deadlock)| Millis(deadlock / 3)).filter(|early| Some(*early) < patience)
         {
-            self.watch = watch(Some(early));
+            self.wait_for(Some(early));
             self.interruption().await;
             if self.ask(|connection, _| Box::pin(DB::has_deferred_triggers(connection))).await != Some(false)
             {
                 return;
             }
         }
-        self.watch = watch(patience);
+        self.wait_for(patience);
         self.interruption().await;
     }
 
+    /// Starts over with no limit but this one.
+    fn wait_for(&self, patience: Option<Millis>) {
+        let mut seen = lock(&self.call.observations);
+        (seen.watch, seen.interruption) =
+            (LockWatch::new(LockLimits { patience, ..LockLimits::default() }), None);
+    }
+
+    fn watch(&self) -> LockWatch {
+        lock(&self.call.observations).watch
+    }
+
+    /// Returns why the call cannot be trusted if it ends now.
+    fn ended(&self) -> Option<Interruption> {
+        let seen = lock(&self.call.observations);
+        seen.interruption.or(seen.watch.ended(self.now()))
+    }
+
     async fn interruption(&mut self) -> Interruption {
-        while let Some(delay) = self.watch.delay(self.now()) {
+        while let Some(delay) = self.watch().delay(self.now()) {
             sleep(delay.into()).await;
-            let sent = self.now();
+            let sent = self.call.sending();
             let probe = self
                 .ask(|connection, id| Box::pin(DB::probe_locks(connection, id)))
                 .await
                 .unwrap_or(LockProbe::Failed);
-            if let Some(interruption) = self.watch.probed(sent, self.now(), probe) {
-                if let Some(grace) = self.watch.grace(interruption) {
+            if let Some(interruption) = self.call.probed(sent, probe) {
+                if let Some(grace) = self.watch().grace(interruption) {
                     self.is_in_grace = true;
                     sleep(grace.into()).await;
                 }
@@ -221,6 +234,6 @@ impl<DB: TransactionStore> LockWatcher<DB> {
     }
 
     fn now(&self) -> Millis {
-        self.started.elapsed().into()
+        self.call.now()
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod connections;
 pub mod footprint;
 pub(crate) mod guard;
 pub(crate) mod link;
+mod lock_observer;
 pub(crate) mod locks;
 pub(crate) mod nesting;
 pub(crate) mod pools;
@@ -59,6 +60,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RELEASE: &str = "RELEASE SAVEPOINT handstamp";
 const ROLL_BACK: &str = "ROLLBACK TO SAVEPOINT handstamp; RELEASE SAVEPOINT handstamp";
+
+/// How much longer than its handler's `timeout` a transaction may be idle before the server ends it.
+pub(crate) const IDLE_MARGIN: Duration = Duration::from_secs(5);
 
 /// The statement timeout in a transaction without a handler.
 pub const HOUSEKEEPING: Duration = Duration::from_secs(30);

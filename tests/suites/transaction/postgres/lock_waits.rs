@@ -49,10 +49,10 @@ async fn patient(conn: &mut Connection) -> sqlx::Result<()> {
     adds(conn).await
 }
 
-#[idempotent(consumer = "blocks", key = header("event_id"))]
-async fn blocks_its_thread(State(calls): State<Arc<AtomicUsize>>, conn: &mut Connection) -> sqlx::Result<()> {
+#[idempotent(consumer = "slow", key = header("event_id"))]
+async fn slow(State(calls): State<Arc<AtomicUsize>>, conn: &mut Connection) -> sqlx::Result<()> {
     calls.fetch_add(1, Ordering::Relaxed);
-    std::thread::sleep(Duration::from_millis(1_100));
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
     adds(conn).await
 }
 
@@ -138,9 +138,9 @@ async fn a_handler_with_its_own_lock_timeout_waits_that_long() {
 #[tokio::test]
 async fn a_handler_that_cannot_be_watched_is_rerun_once_per_process() {
     let (mut database, calls) = (with_total().await, Arc::<AtomicUsize>::default());
-    let pool = database.pool_of_role(&[("lock_timeout", "1s")]).await;
+    let pool = rotated_pool(&mut database).await;
     for event in ["evt-1", "evt-2"] {
-        apply_with_state::<blocks_its_thread>(&pool, &calls, &message(event)).await.unwrap();
+        apply_with_state::<slow>(&pool, &calls, &message(event)).await.unwrap();
     }
     assert_eq!((calls.load(Ordering::Relaxed), total(&database).await), (3, 2));
 }

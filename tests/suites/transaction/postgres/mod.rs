@@ -5,6 +5,7 @@ use sqlx::AssertSqlSafe;
 use crate::database::Database;
 use crate::messages::event_header;
 
+mod blocking;
 #[path = "../both/mod.rs"]
 mod both;
 mod bulk_events;

@@ -68,8 +68,8 @@ pub(in crate::apply) async fn execute_with_reruns<DB: Store>(
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
                 tracing::warn!(
                     consumer = handler.spec.consumer,
-                    "failed to watch a slow call for lock waits, so only the handler's `timeout` limits them; check \
-                     that the pooler has a spare connection, the pool has one login, and the handler does not block"
+                    "failed to watch a slow call for lock waits, so it runs again, and only the handler's `timeout` limits \
+                     them; watching needs a spare connection with the same login"
                 );
                 precautions.is_unobserved = true;
                 UNOBSERVED.insert(handler.spec.type_id);

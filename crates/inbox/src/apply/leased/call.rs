@@ -10,7 +10,7 @@ use super::supervisor::end_of_handler;
 use crate::api::Store;
 use crate::api::effects::Call;
 use crate::api::spec::{Input, Target};
-use crate::apply::call::{Cancel, cancelled, limited};
+use crate::apply::call::{Cancel, cancelled, limited_outside};
 use crate::apply::instance::HandlerInstance;
 use crate::calls::{self, Lease};
 use crate::failure::{CancelCause, Failure, FailureKind, Reason};
@@ -136,7 +136,7 @@ impl<DB: Store> Leased<'_, DB> {
         tokio::select! {
             biased;
             // Nothing renews the lease between a check and its call.
-            done = limited(&self.handler.spec, work, cancel), if is_valid => done,
+            done = limited_outside(&self.handler.spec, work, cancel), if is_valid => done,
             () = lost => Err(Failure::cancelled(
                 CancelCause::CallElsewhere,
                 "the lease expired before it could be renewed, so another process may be making the external call",

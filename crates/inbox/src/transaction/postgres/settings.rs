@@ -4,6 +4,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, query_as};
 
 use crate::db::citus::IS_CITUS;
 use crate::db::schema::here;
+use crate::transaction::IDLE_MARGIN;
 use crate::transaction::claim::Begin;
 use handstamp_flow::Millis;
 
@@ -181,11 +182,11 @@ impl Limits {
     /// fixed, but stays below the connection's own statement timeout, which would count as the handler's failure.
     fn for_handlers_of(limit: Duration) -> Self {
         // These settings accept at most `i32::MAX`.
-        let milliseconds = |more: u64| {
-            let limit = limit.as_millis().saturating_add(u128::from(more));
+        let milliseconds = |more: Duration| {
+            let limit = limit.saturating_add(more).as_millis();
             Limit::from(i32::try_from(limit).unwrap_or(i32::MAX))
         };
-        Self { statement: milliseconds(1_000), lock: 5_000, idle: milliseconds(5_000) }
+        Self { statement: milliseconds(Duration::from_secs(1)), lock: 5_000, idle: milliseconds(IDLE_MARGIN) }
     }
 
     fn compared_with(&self, settings: &Settings) -> LocalSettings {
