@@ -8,6 +8,9 @@ use crate::db::Dialect;
 
 /// The SQL for reading a footprint.
 pub trait FootprintStore: Dialect {
+    /// Returns a count that rises with each row that this connection writes, also in the inbox's tables.
+    fn count_changes(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<i64>> + Send;
+
     /// Starts observing the open transaction.
     fn start_footprint(
         connection: &mut Self::Connection,
@@ -33,6 +36,10 @@ pub struct Footprint {
     pub deleted: BTreeMap<String, i64>,
     /// The ids of the transactions and their subtransactions.
     pub writers: BTreeSet<String>,
+    /// How many rows the handlers wrote, including their events, jobs and timers.
+    pub changes: i64,
+    /// Whether only `changes` is recorded.
+    pub is_count: bool,
 }
 
 /// Holds a footprint while one is being recorded. A failed read ends the recording; the guard then reports whatever is
@@ -48,7 +55,11 @@ impl FootprintRecorder {
     /// Returns a transaction's working copy, if a footprint is being recorded.
     pub async fn start<DB: TransactionStore>(&self, connection: &mut DB::Connection) -> Option<Footprint> {
         let mut footprint = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        Box::pin(DB::start_footprint(connection, &mut footprint)).await.ok().map(|()| footprint)
+        footprint.changes -= Box::pin(DB::count_changes(connection)).await.ok()?;
+        if !footprint.is_count {
+            Box::pin(DB::start_footprint(connection, &mut footprint)).await.ok()?;
+        }
+        Some(footprint)
     }
 
     pub async fn finish<DB: TransactionStore>(
@@ -56,7 +67,11 @@ impl FootprintRecorder {
         connection: &mut DB::Connection,
         mut footprint: Footprint,
     ) {
-        let read = Box::pin(DB::extend_footprint(connection, &mut footprint)).await;
+        let read = Box::pin(async {
+            footprint.changes += DB::count_changes(connection).await?;
+            if footprint.is_count { Ok(()) } else { DB::extend_footprint(connection, &mut footprint).await }
+        })
+        .await;
         self.replace(
             read.inspect_err(|error| {
                 tracing::warn!("failed to read what the handler wrote: {}", crate::failure::describe(error));

@@ -14,6 +14,7 @@ use futures_util::future::join;
 use sqlx::Pool;
 
 use batch::NO_DEAD_LETTER;
+use report::Verdict;
 pub use report::{Fault, TortureError, Trial};
 
 use handstamp_core::message::{Arguments, Message, Provides};
@@ -52,7 +53,7 @@ impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
 ///
 /// `look` must read everything that the handler changes: rows, and test doubles such as the call counter of a payment
 /// provider stub. Other state is not checked. The messages must be valid and have distinct keys. Each ends up applied
-/// once. The inbox tables are created if they are missing.
+/// once, and at least one must change that state. The inbox tables are created if they are missing.
 ///
 /// For a handler with `key = idempotency_key`, convert `Request`s with `into_message`. Each must get a reply in `Ok`.
 ///
@@ -115,10 +116,11 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
         faults: Vec::new(),
         ends_transactions: false,
         is_misconfigured: false,
+        unchanged: 0,
     };
     let (mut batches, mut singles) = (None, Some(Footprint::default()));
     for (index, message) in messages.iter().enumerate() {
-        runner.run_uncommitted(index, message).await;
+        let is_repeatable = runner.run_uncommitted(index, message).await;
         if index == 0 && runner.faults.is_empty() {
             batches = batch::dry_run::<H>(&runner.handler, pool, messages).await.unwrap_or_else(|failure| {
                 runner.ends_transactions = true;
@@ -129,10 +131,13 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
         // A handler that ends its transaction leaves the database in an unknown state.
         if runner.ends_transactions || runner.is_misconfigured {
             let is_untested = runner.is_misconfigured && runner.faults.len() == 1;
-            return Err(TortureError { handler: H::path(), faults: runner.faults, is_untested });
+            let verdict = if is_untested { Verdict::Misconfigured } else { Verdict::Unsafe };
+            return Err(TortureError { handler: H::path(), faults: runner.faults, verdict });
         }
         runner.handler.footprint().replace(singles.filter(|_| batches.is_some()));
-        runner.apply(index, message).await;
+        // The batch was the first run of the later messages.
+        let batch_repeats = batches.as_ref().is_none_or(|[first, second]| first.changes == second.changes);
+        runner.apply(index, message, is_repeatable && batch_repeats).await;
         singles = runner.handler.footprint().replace(None);
     }
     if let (Some(batches), Some(singles), []) = (batches, singles, &*runner.faults) {
@@ -142,11 +147,15 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     for (index, message) in messages.iter().enumerate().rev() {
         runner.repeat(index, message, Trial::Backwards).await;
     }
-    if runner.faults.is_empty() {
-        Ok(runner.trials.into_inner())
-    } else {
-        Err(TortureError { handler: H::path(), faults: runner.faults, is_untested: false })
+    if !runner.faults.is_empty() {
+        return Err(TortureError { handler: H::path(), faults: runner.faults, verdict: Verdict::Unsafe });
     }
+    if runner.unchanged > 0 && runner.unchanged == messages.len() {
+        let why = format!("the closure saw no change, and returned {:?}: {UNSEEN}", runner.look.look().await);
+        let faults = vec![Fault { message: 0, trial: Trial::Applied, why }];
+        return Err(TortureError { handler: H::path(), faults, verdict: Verdict::Unseen });
+    }
+    Ok(runner.trials.into_inner())
 }
 
 struct TrialRunner<'a, H: Handler<Arguments: Arguments>, L> {
@@ -158,30 +167,44 @@ struct TrialRunner<'a, H: Handler<Arguments: Arguments>, L> {
     /// Whether the handler commits or rolls back by itself.
     ends_transactions: bool,
     is_misconfigured: bool,
+    /// How many messages were applied without a change, as a late cancellation may be.
+    unchanged: usize,
 }
 
 impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
-    /// Runs a message without committing: first to completion, then with cancellation at its await points.
-    async fn run_uncommitted(&mut self, index: usize, message: &Message) {
+    /// Runs a message without committing: first to completion, then with cancellation at its await points. Returns whether
+    /// a second complete run wrote as many rows as the first.
+    async fn run_uncommitted(&mut self, index: usize, message: &Message) -> bool {
         let polls = AtomicUsize::new(0);
-        if !self.run_uncommitted_trial(index, message, Trial::RolledBack, &polls, NEVER).await {
-            return;
-        }
+        let (true, first) = self.run_rolled_back(index, message, &polls).await else { return false };
         let awaits = polls.into_inner();
-        for cancel_after in (0..awaits).step_by(awaits.div_ceil(MAX_CANCELLATIONS).max(1)) {
+        for after in (0..awaits).step_by(awaits.div_ceil(MAX_CANCELLATIONS).max(1)) {
             if !self
                 .run_uncommitted_trial(
                     index,
                     message,
-                    Trial::CalledOff { after: cancel_after },
+                    Trial::CalledOff { after },
                     &AtomicUsize::new(0),
-                    cancel_after,
+                    after,
                 )
                 .await
             {
-                return;
+                return false;
             }
         }
+        first.is_some() && self.run_rolled_back(index, message, &AtomicUsize::new(0)).await == (true, first)
+    }
+
+    /// Runs a message to completion, and rolls it back. Returns whether it passed, and how many rows it wrote.
+    async fn run_rolled_back(
+        &mut self,
+        index: usize,
+        message: &Message,
+        polls: &AtomicUsize,
+    ) -> (bool, Option<i64>) {
+        self.handler.footprint().replace(Some(Footprint { is_count: true, ..Footprint::default() }));
+        let has_passed = self.run_uncommitted_trial(index, message, Trial::RolledBack, polls, NEVER).await;
+        (has_passed, self.handler.footprint().replace(None).map(|footprint| footprint.changes))
     }
 
     /// Runs one trial that never commits. Returns whether it left the state unchanged.
@@ -215,7 +238,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
     }
 
     /// Delivers a new message twice concurrently.
-    async fn apply(&mut self, index: usize, message: &Message) {
+    async fn apply(&mut self, index: usize, message: &Message, is_repeatable: bool) {
         let before = self.look.look().await;
         let never = [AtomicUsize::new(0), AtomicUsize::new(0)];
         let [one, other] = &never;
@@ -233,8 +256,11 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
                      an event key of its own"
                 )
             }
-            _ if before == after => changed(&before, &after, NO_CHANGE),
-            _ => return self.repeat(index, message, Trial::Again).await,
+            _ if before == after && !is_repeatable => changed(&before, &after, NO_CHANGE),
+            _ => {
+                self.unchanged += usize::from(before == after);
+                return self.repeat(index, message, Trial::Again).await;
+            }
         };
         self.faults.push(Fault { message: index, trial: Trial::Applied, why });
     }
@@ -299,6 +325,7 @@ const EFFECT_REMAINED: &str = "the handler has a side effect that a rollback doe
      is given, and use `Inbox::publish`, `Inbox::submit` or `effect = lease(…)` for external effects";
 const NO_CHANGE: &str = "the message was applied, but the closure saw no change: either it does not read the \
      data that the handler writes, or the handler keeps state outside the database";
+const UNSEEN: &str = "add a message that changes something, and read all that the handler writes";
 const NOT_REPEATABLE: &str =
     "`mode = upsert` requires a handler that is safe to repeat; remove the option to deduplicate by key";
 

@@ -5,8 +5,17 @@ use std::fmt;
 pub struct TortureError {
     pub(super) handler: &'static str,
     pub(super) faults: Vec<Fault>,
-    /// Whether the trials stopped because the test's setup is incomplete.
-    pub(super) is_untested: bool,
+    pub(super) verdict: Verdict,
+}
+
+/// What the failed trials say about the handler.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Unsafe,
+    /// The trials stopped because the test's setup is incomplete.
+    Misconfigured,
+    /// No message changed what the closure reads.
+    Unseen,
 }
 
 /// A failed trial.
@@ -55,10 +64,12 @@ impl std::error::Error for TortureError {}
 
 impl fmt::Display for TortureError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.is_untested {
-            "could not be tested; if it submits a job, first call `register` for that job's handler"
-        } else {
-            "is not safe"
+        let verdict = match self.verdict {
+            Verdict::Unsafe => "is not safe",
+            Verdict::Misconfigured => {
+                "could not be tested; if it submits a job, first call `register` for that job's handler"
+            }
+            Verdict::Unseen => "could not be tested",
         };
         write!(f, "the handler {} {verdict}:", self.handler)?;
         for Fault { message, trial, why } in &self.faults {

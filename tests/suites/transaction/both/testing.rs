@@ -88,6 +88,59 @@ async fn state_outside_the_database_is_detected() {
     assert!(error.to_string().contains("keeps state outside the database"), "{error}");
 }
 
+/// Ignores `late`. It also forgets to write `cached` after its first call, which is rolled back.
+#[idempotent(consumer = "states", key = header("event_id"))]
+async fn state_machine(
+    EventId(event): EventId,
+    State(calls): State<std::sync::Arc<AtomicUsize>>,
+    conn: &mut Connection,
+) -> sqlx::Result<()> {
+    if event == "late" || (event == "cached" && calls.fetch_add(1, Ordering::Relaxed) > 0) {
+        return Ok(());
+    }
+    record(&event, conn).await
+}
+
+/// A batch is the first run of `cached`, whose only write is an event.
+#[idempotent(consumer = "batched-states", key = header("event_id"), batch = 10)]
+async fn batched_state_machine(
+    EventId(event): EventId,
+    State(calls): State<std::sync::Arc<AtomicUsize>>,
+    inbox: &mut handstamp::Inbox<super::Store>,
+) -> sqlx::Result<()> {
+    if event == "cached" && calls.fetch_add(1, Ordering::Relaxed) == 0 {
+        inbox.publish(handstamp::Record::to("refunds")).await?;
+    }
+    if event == "paid" { record(&event, inbox).await } else { Ok(()) }
+}
+
+#[tokio::test]
+async fn an_event_that_only_a_rolled_back_batch_publishes_is_detected() {
+    for (second, is_safe) in [("late", true), ("cached", false)] {
+        let (database, calls) = (new_database().await, std::sync::Arc::<AtomicUsize>::default());
+        let (events, look) = (["paid", second].map(message), async || effects(&database).await);
+        let result = torture_with_state::<batched_state_machine>(&database.pool, &calls, &events, look).await;
+        assert_eq!(result.is_ok(), is_safe, "{result:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_message_may_change_nothing_unless_its_first_run_wrote() {
+    let run = async |ids: &[&str]| {
+        let (database, calls) = (new_database().await, std::sync::Arc::<AtomicUsize>::default());
+        let events: Vec<_> = ids.iter().map(|id| message(id)).collect();
+        let look = async || effects(&database).await;
+        torture_with_state::<state_machine>(&database.pool, &calls, &events, look)
+            .await
+            .map_err(|error| error.to_string())
+    };
+    run(&["paid", "late"]).await.unwrap();
+    let error = run(&["late"]).await.unwrap_err();
+    assert!(error.contains("could not be tested") && error.contains("add a message that changes"), "{error}");
+    let error = run(&["paid", "cached"]).await.unwrap_err();
+    assert!(error.contains("is not safe") && error.contains("keeps state outside the database"), "{error}");
+}
+
 #[tokio::test]
 async fn a_commit_in_the_handler_ends_the_trials() {
     let database = new_database().await;

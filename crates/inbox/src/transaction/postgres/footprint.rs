@@ -1,7 +1,7 @@
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres, Row as _};
 
-use crate::db::schema::{query_as, raw_sql};
+use crate::db::schema::{query_as, query_scalar, raw_sql};
 use crate::transaction::footprint::{Footprint, FootprintStore};
 
 /// Each readable table: its quoted name, its timestamp columns, and this session's recent writes and deletions.
@@ -33,6 +33,11 @@ impl FromRow<'_, PgRow> for Table {
 }
 
 impl FootprintStore for Postgres {
+    async fn count_changes(connection: &mut PgConnection) -> sqlx::Result<i64> {
+        let count = "SELECT coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::int8 FROM pg_catalog.pg_stat_xact_user_tables";
+        query_scalar(count).fetch_one(connection).await
+    }
+
     async fn start_footprint(connection: &mut PgConnection, footprint: &mut Footprint) -> sqlx::Result<()> {
         // The counters include earlier transactions that the session has not yet reported.
         for Table { name: table, deleted, .. } in query_as::<Table>(TABLES).fetch_all(connection).await? {

@@ -12,6 +12,10 @@ WHERE tables.schema = 'main' AND tables.type = 'table'
 GROUP BY tables.name"#;
 
 impl FootprintStore for Sqlite {
+    async fn count_changes(connection: &mut SqliteConnection) -> sqlx::Result<i64> {
+        sqlx::query_scalar("SELECT total_changes()").fetch_one(connection).await
+    }
+
     async fn start_footprint(_: &mut SqliteConnection, _: &mut Footprint) -> sqlx::Result<()> {
         Ok(())
     }
