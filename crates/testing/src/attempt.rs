@@ -54,8 +54,10 @@ pub(crate) async fn attempt_job<DB: Store>(
     let result = consumer.run(&Connections::of(pool), &[&row.message()], &batch, Box::pin(pending())).await;
     transitions::set_running(pool, row.id, false).await?;
     let Err(BatchFailure { failure, .. }) = result else { return Ok(AttemptEnd::Closed) };
-    let is_rejected =
-        failure.kind() == FailureKind::Rejected && options.failures.on_failure == OnFailure::Park;
+    // A stored event that cannot be read is parked like a live one.
+    let is_unreadable = failure.reason() == Some(Reason::Decode) && !row.is_job();
+    let is_rejected = (failure.kind() == FailureKind::Rejected || is_unreadable)
+        && options.failures.on_failure == OnFailure::Park;
     match failure.postponed_for() {
         Some(delay) if row.is_job() => timers::postpone(pool, row, delay).await?,
         Some(delay) => transitions::postpone(pool, row.id, delay).await?,

@@ -5,6 +5,7 @@
 
 mod advance;
 mod attempt;
+mod delivery;
 mod inspect;
 mod memory;
 mod pending;

@@ -8,15 +8,16 @@ use sqlx::Pool;
 
 use crate::advance::fire_due;
 use crate::attempt::{AttemptEnd, OnJobFailure, attempt_job};
+use crate::delivery::deliver;
 use crate::inspect::outbox_rows;
 use handstamp_core::record::KAFKA;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::apply::{Consumer, Disposition};
+use handstamp_inbox::db::hints::HintListener;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::outbox::admin::OutboxChange;
 use handstamp_inbox::timers::declarations::{Declaration, declare};
-use handstamp_inbox::transaction::Connections;
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::{consumers, migrate, outbox, retention};
 
@@ -41,8 +42,12 @@ pub async fn run_until_idle<DB: Store>(
     pool: &Pool<DB>,
     subscribers: &[Subscriber<DB>],
     on_failure: OnJobFailure,
+    expected_parked: usize,
 ) -> Result<usize, Failure> {
     migrate::migrate(pool).await?;
+    // While this lives, a submission does not warn that no worker runs the job.
+    let names = subscribers.iter().map(|subscriber| subscriber.consumer.name()).collect();
+    let _listener = HintListener::register(String::new(), 1, names, false);
     for Subscriber { consumer, .. } in subscribers {
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
         handstamp_inbox::api::job_options::declare(pool, id, consumer.spec()).await?;
@@ -51,18 +56,35 @@ pub async fn run_until_idle<DB: Store>(
         let own = Declaration::new(id, consumer.name(), consumer.options().schedule);
         declare(pool, &mut [own], Duration::ZERO).await?;
     }
+    let open_letters = async || dead_letters::select(pool, &Selection::default(), u32::MAX).await;
+    let earlier: BTreeSet<_> = open_letters().await?.iter().map(|letter| letter.id).collect();
     let mut run = PendingRun { pool, subscribers, on_failure, rounds: 0, messages: 0 };
     loop {
         let before = run.messages;
         fire_due(pool).await?;
         let has_retries = run.run_jobs().await?;
-        run.deliver_events().await?;
-        if run.messages == before {
-            return Ok(run.messages);
+        if !run.deliver_events().await? && run.messages == before {
+            break;
         }
         // A long `retry_for` takes many rounds, but is no endless chain.
         run.rounds += usize::from(!has_retries);
     }
+    let mut parked = open_letters().await?;
+    parked.retain(|letter| !earlier.contains(&letter.id));
+    if parked.len() == expected_parked { Ok(run.messages) } else { Err(unexpected(&parked, expected_parked)) }
+}
+
+fn unexpected(parked: &[WaitingRow], expected: usize) -> Failure {
+    let count = parked.len();
+    let letters = parked
+        .iter()
+        .rev()
+        .map(|letter| format!("\n- `{}`, {}: {}", letter.consumer, letter.reason, letter.error));
+    let text = format!(
+        "the run left {count} new dead letters instead of {expected}; if that is right, add `.expect_parked({count})`{}",
+        letters.collect::<String>()
+    );
+    Failure::new(FailureKind::Rejected, text)
 }
 
 struct PendingRun<'a, DB: Store> {
@@ -102,6 +124,8 @@ impl<DB: Store> PendingRun<'_, DB> {
     fn is_ready(&self, row: &WaitingRow) -> bool {
         if row.is_job() {
             row.is_due || !row.keeps_its_row()
+        } else if row.reason == Reason::Stored.as_str() {
+            row.is_due
         } else {
             self.on_failure == OnJobFailure::Retry
                 && row.began_as_job()
@@ -109,27 +133,32 @@ impl<DB: Store> PendingRun<'_, DB> {
         }
     }
 
-    async fn deliver_events(&mut self) -> Result<(), Failure> {
+    /// Returns whether it has delivered any.
+    async fn deliver_events(&mut self) -> Result<bool, Failure> {
+        let mut has_delivered = false;
         for (id, event) in outbox_rows(self.pool).await? {
-            let before = self.messages;
-            for Subscriber { consumer, topics } in self.subscribers {
-                if event.destination == KAFKA && topics.iter().any(|topic| **topic == *event.topic) {
+            let reads = |subscriber: &&Subscriber<DB>| {
+                event.destination == KAFKA && subscriber.topics.iter().any(|topic| **topic == *event.topic)
+            };
+            let readers: Vec<_> = self.subscribers.iter().filter(reads).collect();
+            for Subscriber { consumer, .. } in &readers {
+                let disposition =
+                    deliver(self.pool, consumer, (&event.topic, &event.message), self.on_failure).await?;
+                // A stored event counts when it runs.
+                if disposition != Some(Disposition::Stored) {
                     self.count(consumer.name())?;
-                    consumer
-                        .apply(&Connections::of(self.pool), &event.message)
-                        .await
-                        .map_err(|failed| failed.failure)?;
                 }
             }
-            if self.messages > before {
+            if !readers.is_empty() {
                 outbox::admin::change(self.pool, OutboxChange::Drop, &[id]).await?;
+                has_delivered = true;
             }
         }
-        Ok(())
+        Ok(has_delivered)
     }
 
     fn count(&mut self, consumer: &str) -> Result<(), Failure> {
-        if self.rounds == MAX_ROUNDS || self.messages == MAX_MESSAGES {
+        if self.rounds >= MAX_ROUNDS || self.messages == MAX_MESSAGES {
             let text = format!(
                 "the test kit stopped after {} messages in {} rounds, and `{consumer}` still has work; look for \
                  handlers that cause each other's jobs or events endlessly, and give a recurring timer a delay",

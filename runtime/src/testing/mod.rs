@@ -44,7 +44,7 @@
 #[cfg(feature = "sqlite")]
 pub mod conformance;
 
-pub use crate::worker::{run_pending, run_with_retries};
+pub use crate::worker::{PendingRun, run_pending, run_with_retries};
 #[cfg(feature = "http")]
 #[doc(inline)]
 pub use handstamp_http::sign_webhook;

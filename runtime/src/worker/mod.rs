@@ -20,5 +20,5 @@ pub use builder::{Serves, Worker, WorkerBuilder};
 #[cfg(feature = "kafka")]
 pub use kafka::{ConsumerList, List, Listed};
 #[cfg(feature = "testing")]
-pub use pending::{run_pending, run_with_retries};
+pub use pending::{PendingRun, run_pending, run_with_retries};
 pub use server::Shutdown;

@@ -97,7 +97,7 @@ async fn a_failing_job_uses_its_attempts_and_blocks_only_its_key() {
     .await;
     // This uses no attempt.
     assert_eq!(run_pending(&worker).await.unwrap_err().kind(), FailureKind::Handler);
-    assert_eq!(run_with_retries(&worker).await.unwrap(), 6);
+    assert_eq!(run_with_retries(&worker).expect_parked(2).await.unwrap(), 6);
     assert_eq!(run_with_retries(&worker).await.unwrap(), 0);
     assert_eq!(calls.ids(), "aacaca");
     assert_eq!(effects(&database).await, ["c"]);
@@ -114,7 +114,7 @@ async fn a_parked_job_is_retried_until_it_applies_or_its_day_ends() {
         Job::new::<for_a_day>(&0).id("c").key("seller"),
     ])
     .await;
-    run_with_retries(&worker).await.unwrap();
+    run_with_retries(&worker).expect_parked(1).await.unwrap();
     assert_eq!(calls.ids().matches('a').count(), 8, "five attempts, and retries after 10, 20 and 30 hours");
     assert_eq!(effects(&database).await, ["b", "c"]);
     let dead = "SELECT count(*) FROM {dead_letters} WHERE closed_at IS NULL AND replay_at IS NULL";
@@ -125,7 +125,11 @@ async fn a_parked_job_is_retried_until_it_applies_or_its_day_ends() {
 async fn a_final_failure_runs_its_failure_job_once() {
     let jobs = vec![Job::new::<pay>(&true).id("a"), Job::new::<pay>(&false).id("b").key("seller")];
     let (database, worker, _) = worker_with(jobs).await;
-    assert_eq!(run_with_retries(&worker).await.unwrap(), 1 + 3 + 2, "a once, b thrice, and their refunds");
+    assert_eq!(
+        run_with_retries(&worker).expect_parked(2).await.unwrap(),
+        1 + 3 + 2,
+        "a once, b thrice, and their refunds"
+    );
     assert_eq!(run_with_retries(&worker).await.unwrap(), 0);
     assert_eq!(effects(&database).await, ["a true rejected", "b false failed"]);
 }

@@ -44,7 +44,7 @@ async fn a_rejected_or_postponed_job_runs_once_when_it_is_retried_or_submitted_a
             for jobs in jobs.chunks(together) {
                 OUTBOX.submit_all(&mut *database.pool.acquire().await.unwrap(), jobs.to_vec()).await.unwrap();
             }
-            run_pending(&worker).await.unwrap();
+            run_pending(&worker).expect_parked(if applied == 0 { 2 } else { 0 }).await.unwrap();
             assert_eq!(number(&database, "SELECT count(*) FROM effect").await, applied);
             works.store(true, Ordering::Relaxed);
         }

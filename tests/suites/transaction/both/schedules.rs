@@ -194,7 +194,7 @@ async fn setting_a_repeating_timer_again_loses_and_repeats_no_period() {
     advance_timers(&database.pool, HOUR / 2).await.unwrap();
     let job = enqueued::<digest>(&database.pool).await.unwrap().remove(0);
     assert!(job.headers().get_all("event_id").eq([Some(first.as_bytes())]));
-    run_pending(&worker).await.unwrap();
+    run_pending(&worker).expect_parked(1).await.unwrap();
 
     // The parked run ends nothing, and a period that is due survives another schedule.
     schedule(&database, digests(HOUR, true)).await.unwrap();
@@ -404,7 +404,7 @@ async fn a_postponed_run_holds_its_schedule_and_a_dead_letter_does_not() {
     }
     for jobs in [2, 1, 1] {
         assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), jobs);
-        run_pending(&worker).await.unwrap();
+        run_pending(&worker).expect_parked(1).await.unwrap();
     }
 }
 

@@ -45,11 +45,15 @@ async fn renew(inbox: &mut Inbox<Store>) -> sqlx::Result<()> {
 }
 
 async fn run(database: &Database<Store>) -> Vec<String> {
+    run_parking(database, 0).await
+}
+
+async fn run_parking(database: &Database<Store>, parked: usize) -> Vec<String> {
     let worker =
         Worker::builder(database.pool.clone()).consume_enqueued::<plain>().consume_enqueued::<by_tenant>();
     let worker =
         worker.consume_enqueued::<stamped>().consume_enqueued::<lenient>().consume_enqueued::<renew>();
-    run_pending(&worker).await.unwrap();
+    run_pending(&worker).expect_parked(parked).await.unwrap();
     effects(database).await
 }
 
@@ -129,14 +133,14 @@ async fn one_list_cannot_have_an_id_with_two_payloads() {
 async fn a_failed_job_keeps_its_payload_until_it_is_retried() {
     let database = prepared().await;
     submit(&database, invoice("plain", "a", 0)).await;
-    run(&database).await;
+    run_parking(&database, 1).await;
     for job in [invoice("plain", "a", 0), invoice("plain", "b", 7)] {
         assert!(submit(&database, job).await.unwrap().contains("`retry_job`"));
     }
     assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters} WHERE replay_at IS NOT NULL").await, 0);
     assert!(retry(&database).await);
     assert!(!retry(&database).await);
-    assert_eq!(run(&database).await, [""; 0]);
+    assert_eq!(run_parking(&database, 1).await, [""; 0]);
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ async fn an_unanswered_call_is_checked_at_once_or_ends_as_unknown() {
     run_with_retries(&worker).await.unwrap();
     let jobs = vec![Job::new::<repeated>(&()), Job::new::<checked>(&())];
     OUTBOX.submit_all(&mut *database.pool.acquire().await.unwrap(), jobs).await.unwrap();
-    assert_eq!(run_with_retries(&worker).await.unwrap(), 3 + 2);
+    assert_eq!(run_with_retries(&worker).expect_parked(1).await.unwrap(), 3 + 2);
     let dead = parked(&database.pool).await.unwrap();
     let dead: Vec<_> = dead.iter().map(|job| (&*job.consumer, &*job.reason)).collect();
     assert_eq!(dead, [("repeated", "unknown")]);

@@ -25,9 +25,13 @@ fn note(_: Json<Value>, _: &mut Effects) -> Result<(), BoxError> {
 }
 
 async fn run(database: &Database<Postgres>) -> usize {
+    run_parking(database, 0).await
+}
+
+async fn run_parking(database: &Database<Postgres>, parked: usize) -> usize {
     let worker =
         Worker::builder(database.pool.clone()).consume_enqueued::<invoice>().consume_enqueued::<note>();
-    run_pending(&worker).await.unwrap()
+    run_pending(&worker).expect_parked(parked).await.unwrap()
 }
 
 fn contents(cents: u32, at: u32) -> Value {
@@ -93,7 +97,7 @@ async fn sql_runs_a_failed_job_again_only_by_name() {
     let database = new_database().await;
     run(&database).await;
     assert_eq!(submit(&database, "invoices", contents(0, 1), None).await, None);
-    assert_eq!(run(&database).await, 1);
+    assert_eq!(run_parking(&database, 1).await, 1);
     assert_eq!(submit(&database, "invoices", contents(0, 1), None).await.unwrap(), "job_has_ended");
     for is_due in [1, 0] {
         assert_eq!(
@@ -101,7 +105,7 @@ async fn sql_runs_a_failed_job_again_only_by_name() {
             is_due
         );
     }
-    assert_eq!(run(&database).await, 1);
+    assert_eq!(run_parking(&database, 1).await, 1);
 }
 
 #[tokio::test]

@@ -143,8 +143,8 @@ async fn the_test_kit_keeps_a_keys_order() {
     for key in [1, 2, 3] {
         service.submit(1, true, Some(key), Succeeds).await;
     }
-    for (worker, expected) in workers.into_iter().zip([&[5, 4][..], &[5, 4, 1, 3]]) {
-        run_pending(&worker).await.unwrap();
+    for (worker, (parked, expected)) in workers.into_iter().zip([(1, &[5, 4][..]), (0, &[5, 4, 1, 3])]) {
+        run_pending(&worker).expect_parked(parked).await.unwrap();
         assert_eq!(service.applied().await, expected);
         service.release(&postponed);
         advance_timers(&pool, HOUR).await.unwrap();
