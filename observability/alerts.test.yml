@@ -519,7 +519,7 @@ tests:
             exp_annotations:
               summary: "c has 2 dead letters that need a deploy or an operator"
               description: >-
-                Run `handstamp dlq list c`. Fix the cause, then replay or drop them.
+                Run `handstamp dlq list c`. Deploy a fix, or replay or drop them.
               runbook: docs/operations/runbook.md#handstampretriesended
 
   - name: external calls stay unresolved
@@ -646,7 +646,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, consumer: x }
             exp_annotations:
-              summary: "Most messages of x fail, so its circuit breaker is open"
+              summary: "Failures have opened the circuit breaker of x"
               description: >-
                 The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services
                 that the handler calls, and the last deploy.
@@ -740,6 +740,9 @@ tests:
         alertname: HandstampNoWorker
         exp_alerts: []
       - eval_time: 50m
+        alertname: HandstampNoMetrics
+        exp_alerts: []
+      - eval_time: 50m
         alertname: HandstampNoWorker
         exp_alerts:
           - exp_labels: { severity: critical, consumer: x }
@@ -749,6 +752,26 @@ tests:
                 Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
                 consumer, silence this alert for a day.
               runbook: docs/operations/runbook.md#handstampnoworker
+
+  - name: no worker has ever reported
+    interval: 1m
+    input_series:
+      - series: 'up{job="shop"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: HandstampNoMetrics
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: HandstampNoMetrics
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: "No worker reports metrics, so the other alerts cannot fire"
+              description: >-
+                Check that a worker runs, that it installs its recorder with `handstamp::metrics::set_global_recorder`, and
+                that Prometheus scrapes it.
+              runbook: docs/operations/runbook.md#handstampnometrics
 
   - name: a healthy worker without Kafka is busy, then idle
     interval: 1m

@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} has {{ $value }} dead letters that need a deploy or an operator"
           description: >-
-            Run `handstamp dlq list {{ $labels.consumer }}`. Fix the cause, then replay or drop them.
+            Run `handstamp dlq list {{ $labels.consumer }}`. Deploy a fix, or replay or drop them.
           runbook: docs/operations/runbook.md#handstampretriesended
 
       - alert: HandstampCrashed
@@ -368,7 +368,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Most messages of {{ $labels.consumer }} fail, so its circuit breaker is open"
+          summary: "Failures have opened the circuit breaker of {{ $labels.consumer }}"
           description: >-
             The worker keeps probing and resumes automatically. Its log has the handler's error. Check the services that
             the handler calls, and the last deploy.
@@ -427,6 +427,19 @@ groups:
             Its workers are down, cannot write to the database, or cannot be scraped. If you retired or renamed the
             consumer, silence this alert for a day.
           runbook: docs/operations/runbook.md#handstampnoworker
+
+      # If several environments share a Prometheus, repeat this rule for each, and add a matcher such as `job="shop"`.
+      - alert: HandstampNoMetrics
+        expr: absent({__name__=~"handstamp_.+"})
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No worker reports metrics, so the other alerts cannot fire"
+          description: >-
+            Check that a worker runs, that it installs its recorder with `handstamp::metrics::set_global_recorder`, and
+            that Prometheus scrapes it.
+          runbook: docs/operations/runbook.md#handstampnometrics
 
       - alert: HandstampPartitionsUnreachable
         expr: sum by (cluster, env, environment, job, namespace, group) (handstamp_unreachable_partitions) > 0

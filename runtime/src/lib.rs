@@ -230,6 +230,8 @@ pub use handstamp_sqs::{Sqs, SqsSink};
 #[cfg(feature = "sqs")]
 #[doc(no_inline)]
 pub use handstamp_sqs::{aws_config, aws_sdk_sqs};
+#[doc(no_inline)]
+pub use metrics;
 pub use notice::Notice;
 pub use outbox::Outbox;
 #[cfg(feature = "kafka")]

@@ -32,7 +32,11 @@ async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_env_filter(filter).init();
     // Clients connect from outside a container. Elsewhere, set BIND_ADDRESS=127.0.0.1.
     let address = setting("BIND_ADDRESS", IpAddr::from([0, 0, 0, 0]))?;
-    PrometheusBuilder::new().with_http_listener((address, setting("METRICS_PORT", 9000)?)).install()?;
+    let exporter = PrometheusBuilder::new().with_http_listener((address, setting("METRICS_PORT", 9000)?));
+    let (recorder, exporter) = exporter.build()?;
+    // This does not compile if the exporter uses another version of `metrics`, and so would get nothing.
+    handstamp::metrics::set_global_recorder(recorder)?;
+    tokio::spawn(exporter);
     let signature = Signature::stripe(required("STRIPE_WEBHOOK_SECRET")?)?;
 
     // The worker plans with half of these connections.
@@ -41,7 +45,11 @@ async fn main() -> Result<(), BoxError> {
     sqlx::migrate!().run(&pool).await?;
 
     // TLS and SASL settings come from the environment too.
-    let kafka = Kafka::from_env()?.partitioner(Partitioner::Java);
+    let mut kafka = Kafka::from_env()?.partitioner(Partitioner::Java);
+    // With a name that it keeps across restarts, a killed process gets its partitions back at once.
+    if let Ok(id) = std::env::var("INSTANCE_ID") {
+        kafka = kafka.group_instance_id(id);
+    }
     let worker = build_worker(&pool, Warehouse(setting("WAREHOUSE", "main".to_owned())?)).kafka(kafka);
     let routes = api::routes(pool, signature).merge(worker.health().routes());
 

@@ -181,6 +181,9 @@ fn selectors(text: &str) -> BTreeSet<Selector> {
     let mut selectors = BTreeSet::new();
     for (at, _) in text.match_indices("handstamp_") {
         let rest = &text[at..];
+        if rest.starts_with("handstamp_.+") {
+            continue;
+        }
         let end = rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(rest.len());
         let labels = rest[end..].strip_prefix('{').and_then(|labels| labels.split_once('}'));
         let labels = labels.map_or("", |(labels, _)| labels).split(',').filter(|label| !label.is_empty());
