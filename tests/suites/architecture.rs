@@ -36,6 +36,19 @@ const GRAPH: &[(&str, &str)] = &[
 ];
 
 #[test]
+fn the_reading_path_stays_short() {
+    let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
+    let steps = index.lines().filter(|line| line.starts_with(|first: char| first.is_ascii_digit()));
+    let words = |step: &str| {
+        let label = format!("{}: ", &step[step.rfind('[').unwrap()..]);
+        let page = index.lines().find_map(|line| line.strip_prefix(&label)).unwrap();
+        fs::read_to_string(root().join("docs").join(page)).unwrap().split_whitespace().count()
+    };
+    let words: usize = steps.map(words).sum();
+    assert!((1..=12_000).contains(&words), "the pages of \"Start here\" have {words} words");
+}
+
+#[test]
 fn crates_depend_only_on_the_layers_below_them() {
     let mut cargo = Command::new(env!("CARGO"));
     let output =

@@ -1,4 +1,4 @@
-//! A small application whose build time `docs/reference/benchmarks.md` reports.
+//! A small application for timing a build, as `tests/lab/README.md` describes.
 
 use handstamp::{BoxError, Effects, Inbox, Json, Kafka, Record, Worker, idempotent};
 use sqlx::{PgConnection, PgPool, Postgres};
