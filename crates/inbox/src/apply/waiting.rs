@@ -112,7 +112,7 @@ impl BatchRow {
         let blocks_key = row.order_key.is_some() && !is_rescued && row.overtaken == 0;
         let is_unordered = spec.options.order == Order::None
             || row.source.as_deref() == Some(DIRECT_SOURCE)
-            || row.unit == Some(NO_UNIT)
+            || (row.unit == Some(NO_UNIT) && !(is_stored && row.ordering_key().is_some()))
             || (is_stored && row.ordering_key().is_none() && row.order_key.is_none());
         Self {
             id: row.id,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use handstamp::testing::{advance_timers, enqueued, published, register, run_pending};
 use handstamp::{Job, Problem, Record, Timer, Worker};
 use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters;
 use handstamp_inbox::waiting::{backlog, transitions};
 use handstamp_ops::Intervals;
 use handstamp_tests::{eventually, lease_next};
@@ -57,6 +58,26 @@ async fn a_job_that_commits_late_waits_for_the_running_one_of_its_key() {
     assert!(lease_next(pool, id, HOUR).await.is_none());
     transitions::reschedule(pool, &[2], 0, Duration::ZERO).await.unwrap();
     assert_eq!(lease_next(pool, id, HOUR).await.unwrap().id, 1);
+}
+
+/// The service's queue has no ordering units, so only the message key relates the two.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replayed_rejection_waits_for_the_running_stored_message_of_its_key() {
+    let mut service = Service::new().await;
+    service.start().await;
+    let rejected = service.store(1, Rejects).await;
+    until_count(&service.database, "{dead_letters} WHERE reason = 'rejected'", 1).await;
+    let letter = dead_letters::show(&service.database.pool, 1).await.unwrap();
+    let running = service.store(1, Hangs).await;
+    service.until_called(&[running], 1).await;
+    service.release(&[rejected]);
+    let release = async {
+        sleep(Duration::from_secs(1)).await;
+        service.release(&[running]);
+    };
+    tokio::join!(service.run_stored(&letter), release);
+    service.until_applied(&[running]).await;
+    service.stop().await;
 }
 
 /// A job that reads from one snapshot locks its row, so nothing renews its lease.

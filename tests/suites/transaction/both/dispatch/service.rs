@@ -8,8 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use handstamp::testing::register;
 use handstamp::{BoxError, Health, Job, Json, Message, Period, State, Worker, idempotent, postpone, reject};
-use handstamp_inbox::apply::{Batch, Consumer, Origin, QueueOrigin};
+use handstamp_inbox::apply::{Batch, BatchRow, Consumer, Origin, QueueOrigin, Tenure, WaitingOrigin};
 use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually, reached};
 use serde::{Deserialize, Serialize};
@@ -229,6 +230,19 @@ impl Service {
         let connections = Connections::of(&self.database.pool);
         consumer.run(&connections, &[&message], &batch, Box::pin(pending())).await.unwrap();
         work
+    }
+
+    /// Tries a stored message as another worker would. It may be told to wait.
+    pub async fn run_stored(&self, row: &WaitingRow) {
+        let consumer = Consumer::<Store>::of::<stored>(&self.script);
+        let origin =
+            WaitingOrigin { rows: vec![BatchRow::of(consumer.spec(), row)], tenure: Tenure::Unchecked };
+        let batch = Batch { origin: Origin::Waiting(origin), ..Batch::direct() };
+        let connections = Connections::of(&self.database.pool);
+        if let Err(failed) = consumer.run(&connections, &[&row.message()], &batch, Box::pin(pending())).await
+        {
+            assert!(failed.failure.is_retryable(), "{}", failed.failure);
+        }
     }
 
     pub fn release(&self, works: &[Work]) {
