@@ -129,7 +129,7 @@ pub trait MigrationStore: TransactionStore {
     /// Returns an error message if the configured location of the tables is invalid.
     fn schema_error() -> Option<String>;
 
-    /// Returns why this connection finds no applied migration and must not migrate, if the database tells.
+    /// Returns what keeps this connection from seeing the applied migrations, or the server from running one.
     fn obstacle(
         connection: &mut Self::Connection,
     ) -> impl Future<Output = sqlx::Result<Option<String>>> + Send;

@@ -165,14 +165,11 @@ async fn read_version<DB: MigrationStore>(connection: &mut DB::Connection) -> Re
     }
     let limit = DB::STATEMENT_TIMEOUT;
     let version = within(limit, SchemaVersion::read::<DB>(connection)).await.map_err(unread)?;
-    if version.have > 0 {
+    if version.have > 0 || !within(limit, history::exists::<DB>(connection)).await.map_err(unread)? {
         return Ok(version);
     }
     if let Some(text) = within(limit, DB::obstacle(connection)).await.map_err(unread)? {
         return Err(Failure::new(FailureKind::Configuration, text));
-    }
-    if !within(limit, history::exists::<DB>(connection)).await.map_err(unread)? {
-        return Ok(version);
     }
     // Another process may have just committed the first migration.
     let version = within(limit, SchemaVersion::read::<DB>(connection)).await.map_err(unread)?;
@@ -235,13 +232,22 @@ fn failed(error: sqlx::Error) -> Failure {
 }
 
 async fn refused<DB: MigrationStore>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
-    if !is_denied(&error) {
+    let condition = Condition::of(&error);
+    if !matches!(
+        condition,
+        Some(Condition::InsufficientPrivilege | Condition::InvalidData | Condition::SyntaxError)
+    ) {
         return failed(error);
     }
-    let privilege = match acquire(pool).await {
-        Ok(mut connection) => DB::missing_privilege(&mut connection).await,
+    let mut connection = match acquire(pool).await {
+        Ok(connection) => connection,
         Err(failure) => return failure,
     };
+    if !is_denied(&error) {
+        let obstacle = DB::obstacle(&mut connection).await.ok().flatten();
+        return obstacle.map_or_else(|| failed(error), |text| Failure::new(FailureKind::Configuration, text));
+    }
+    let privilege = DB::missing_privilege(&mut connection).await;
     let privilege = privilege.unwrap_or_else(|_| "a privilege that this role lacks".to_owned());
     let error = describe(&error);
     let text = format!(

@@ -29,7 +29,7 @@ impl MigrationStore for Postgres {
         .await?;
         let hidden = "row-level security hides the rows of handstamp.migrations from this role; have the owner run `ALTER \
                       TABLE … DISABLE ROW LEVEL SECURITY` on each of the inbox tables, which `handstamp doctor` lists";
-        Ok(unsupported(version, &encoding).or_else(|| is_hidden.then(|| here(hidden).into_owned())))
+        Ok(if is_hidden { Some(here(hidden).into_owned()) } else { unsupported(version, &encoding) })
     }
 
     fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
