@@ -6,7 +6,6 @@ use crate::api::handler::{OnLate, OnOutOfRange, Options, StartAt};
 use crate::api::{HandlerSpec, Store};
 use crate::status::Caveat;
 use handstamp_core::key::KeySource;
-use handstamp_core::record::EVENT_ID;
 use handstamp_flow::{FailurePolicy, OnFailure, Order};
 
 /// How messages reach a handler.
@@ -87,8 +86,9 @@ fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
         (options.on_late == OnLate::Skip, "on_late", NEVER_LATE),
         (spec.event_time.is_some() || options.has_time_in_key, "event_time", NEVER_LATE),
     ];
-    // A worker also runs a webhook's failed events, which can be late. Only a key that is the job's id says that it runs jobs.
-    let only_jobs = matches!(spec.key, KeySource::Header(EVENT_ID));
+    // A worker also runs a webhook's failed events, which can be late. The attribute says so by its key.
+    let only_jobs = matches!(spec.key_name, None | Some("job_id"))
+        && !matches!(spec.key, KeySource::HttpHeader(_) | KeySource::Uuid(KeySource::HttpHeader(_)));
     let remedy = "Use `on_late = apply` instead, unless this handler serves webhooks too";
     ignored("jobs", "Remove it", without_broker(options).into_iter().chain(own))
         .chain(ignored("jobs", remedy, lateness).filter(move |_| only_jobs))
