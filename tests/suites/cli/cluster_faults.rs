@@ -1,10 +1,12 @@
 //! A request that times out is reported with what the cluster can tell, by workers, the relay and the CLI alike.
 
+use std::future::pending;
 use std::net::TcpListener;
 use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{Kafka, Outbox, Record, Worker};
+use handstamp_ops::Intervals;
 use handstamp_tests::{
     KafkaCluster, Logs, PrivateKafka, Proxy, Running, TestDatabase, TestTopic, eventually, unique,
 };
@@ -13,24 +15,31 @@ use crate::runner::{CONSUMER, CliRunner, credit, migrated, register};
 
 const SOON: Duration = Duration::from_secs(90);
 
-/// A consumer of one topic, with a worker that also relays events.
+/// A consumer of one topic, and a relay.
 struct Service {
     database: TestDatabase,
     cli: CliRunner,
     topic: String,
     logs: Logs,
-    worker: Running,
+    _relay: Running,
 }
 
 impl Service {
     async fn start(brokers: &str, topic: &str) -> Self {
         let (database, group, logs) = (migrated().await, unique("group"), Logs::capture());
         register(database.pool(), r#"header("event_id")"#, &group, topic).await.unwrap();
-        let mut worker = Worker::builder(database.pool().clone()).kafka(Kafka::new(brokers));
-        worker = worker.group_for::<credit>(group).consume::<credit>(topic);
-        let _relayed = worker.outbox();
+        let builder = || Worker::builder(database.pool().clone()).kafka(Kafka::new(brokers));
+        let mut relay = builder();
+        let _relayed = relay.outbox();
+        let intervals = Intervals { inspect: Duration::from_secs(1), ..Intervals::default() };
+        let worker = builder().intervals(intervals).group_for::<credit>(&group).consume::<credit>(topic);
+        // Whether a worker's first check gets an answer is a race in the client. If not, its error must have the cause.
+        tokio::spawn(async move {
+            let ended = worker.with_graceful_shutdown(pending()).run().await;
+            tracing::error!(group, "the worker has exited: {ended:?}");
+        });
         let cli = CliRunner::on(&database.url()).and_brokers(brokers);
-        Self { database, cli, topic: topic.to_owned(), logs, worker: Running::start(worker) }
+        Self { database, cli, topic: topic.to_owned(), logs, _relay: Running::start(relay) }
     }
 
     async fn publish(&self) {
@@ -130,5 +139,4 @@ async fn a_stopped_broker_is_named_for_each_partition_that_it_affects() {
     service.publish().await;
     tokio::join!(service.logs(&leaderless), service.logs(&short));
     service.doctor_finds(&[leaderless, short].concat()).await;
-    drop(service.worker);
 }

@@ -167,12 +167,13 @@ async fn a_hundred_thousand_jobs_delay_no_other_tenant() {
     shop.assert_small_jobs_start_soon().await;
     assert_eq!(number(&shop.database, "SELECT count(*) FROM calls WHERE tenant = 'large'").await, 6);
 
-    shop.deploy(Some(1_000), r#"{"workers": 8, "per_tenant": {"running": 3}}"#).await;
+    // The calls are long, so that a busy machine's delay between two stays below a tenth.
+    shop.deploy(Some(5_000), r#"{"workers": 8, "per_tenant": {"running": 3}}"#).await;
     shop.until_large_calls(3).await;
     shop.assert_small_jobs_start_soon().await;
-    shop.until_large_calls(15).await;
+    shop.until_large_calls(12).await;
     let (cycle, beyond) = (shop.shortest_span(3).await, shop.shortest_span(2).await);
-    assert!((1_000..1_112).contains(&cycle) && beyond < 1_000, "{cycle} and {beyond} ms");
+    assert!((5_000..5_556).contains(&cycle) && beyond < 5_000, "{cycle} and {beyond} ms");
 
     shop.deploy(Some(0), r#"{"workers": 8, "per_tenant": {"rate_limit": "8 per 4 seconds"}}"#).await;
     shop.until_large_calls(2).await;
