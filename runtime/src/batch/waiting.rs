@@ -158,8 +158,8 @@ impl<DB: Store> BatchRunner<DB> {
         failed: &BatchFailure,
         cancel: &watch::Receiver<bool>,
     ) {
-        let is_exclusive =
-            waiting.batch.waiting().is_some_and(|waiting| waiting.rows[0].route == Some(Route::Waiting));
+        let first = waiting.batch.waiting().map(|waiting| &waiting.rows[0]);
+        let is_exclusive = first.is_some_and(|row| row.route == Some(Route::Waiting) && row.has_stored_unit);
         let was_called = failed.in_handler || failed.failure.reason().is_some();
         let backoff =
             unit_backoff(waiting.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);

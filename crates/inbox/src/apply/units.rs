@@ -37,7 +37,7 @@ pub(super) fn of_queue(origin: &Origin, index: usize) -> i32 {
     queue.units.get(index).and_then(Option::as_ref).map_or(NO_UNIT, |unit| unit_of(unit))
 }
 
-fn unit_of(name: &[u8]) -> i32 {
+pub(super) fn unit_of(name: &[u8]) -> i32 {
     (hash(name) >> 1).cast_signed()
 }
 
@@ -59,11 +59,9 @@ impl BatchUnits {
                 Origin::Queue(queue) => {
                     Some((&*queue.name, Some(of_queue(&batch.origin, index)), Route::Live))
                 }
-                Origin::Waiting(waiting) => waiting.rows.get(index).and_then(|row| {
-                    // Stored messages keep their key's order even if their broker has no units.
-                    let unit = if row.unit == Some(NO_UNIT) { Some(unit_of(key?)) } else { row.unit };
-                    Some((&*row.source, unit, row.route?))
-                }),
+                Origin::Waiting(waiting) => {
+                    waiting.rows.get(index).and_then(|row| Some((&*row.source, row.unit, row.route?)))
+                }
             };
             if let Some((source, unit, route)) = place.filter(|(_, unit, _)| *unit != Some(NO_UNIT)) {
                 let source_hash = hash(source.as_bytes());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::cause::ParkCause;
 use super::rate_gate::Place;
 use super::read::DecodedMessage;
+use super::units::unit_of;
 use crate::api::{HandlerSpec, Store};
 use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
@@ -44,8 +45,10 @@ pub enum Tenure {
 pub struct BatchRow {
     pub id: i64,
     pub source: Arc<str>,
-    /// See [`WaitingRow::unit`].
+    /// See [`WaitingRow::unit`]. A stored message keeps its key's order even if its broker has no units, so that key is its unit.
     pub unit: Option<i32>,
+    /// Whether the database knows that unit. The rows without one would all share a backoff.
+    pub has_stored_unit: bool,
     /// `None` if it is ordered with no other message.
     pub route: Option<Route>,
     /// The row that this worker runs after it.
@@ -110,14 +113,17 @@ impl BatchRow {
         let is_rescued = row.order_key.as_deref().is_some_and(order_keys::is_of_unit);
         // One that took its key late can have a lower id than the row that is running.
         let blocks_key = row.order_key.is_some() && !is_rescued && row.overtaken == 0;
+        let has_stored_unit = row.unit != Some(NO_UNIT);
+        let unit = row.ordering_key().filter(|_| is_stored && !has_stored_unit).map(unit_of).or(row.unit);
         let is_unordered = spec.options.order == Order::None
             || row.source.as_deref() == Some(DIRECT_SOURCE)
-            || (row.unit == Some(NO_UNIT) && !(is_stored && row.ordering_key().is_some()))
+            || unit == Some(NO_UNIT)
             || (is_stored && row.ordering_key().is_none() && row.order_key.is_none());
         Self {
             id: row.id,
             source: source.into(),
-            unit: row.unit,
+            unit,
+            has_stored_unit,
             route: (!is_unordered).then_some(if by_key && blocks_key {
                 Route::WaitingWithItsKey
             } else {
@@ -150,6 +156,7 @@ impl WaitingOrigin {
             id,
             source: "".into(),
             unit: None,
+            has_stored_unit: false,
             route: None,
             successor: None,
             place: None,
