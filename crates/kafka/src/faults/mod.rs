@@ -41,8 +41,12 @@ pub fn diagnose(kafka: &Kafka, topics: &[&str], groups: &[&str]) -> Vec<ClusterF
         Ok(metadata) => metadata,
         // librdkafka's own first request may have been answered, and have moved the client to the advertised addresses.
         Err(cause) => {
-            let faults = address_faults(kafka, cluster.as_deref(), client.context().advertised());
-            return if faults.is_empty() { no_answer(cause) } else { faults };
+            let advertised = client.context().advertised();
+            return if advertised.is_empty() {
+                no_answer(cause)
+            } else {
+                address_faults(kafka, cluster.as_deref(), advertised)
+            };
         }
     };
     drop(client);
