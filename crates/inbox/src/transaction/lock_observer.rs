@@ -22,6 +22,9 @@ use handstamp_flow::{Interruption, LockProbe, LockWatch, Millis};
 /// How often the thread looks for overdue probes, while any call runs.
 const INTERVAL: Duration = Duration::from_millis(50);
 
+/// How long a probe may be under way before the thread sends another. A call's own may first wait for a full pool.
+const RETRY_DELAY: Millis = Millis(175);
+
 static CALLS: Mutex<Vec<Weak<dyn Overdue>>> = Mutex::new(Vec::new());
 /// Without the thread, a call that blocks is rerun.
 static THREAD: LazyLock<Option<Thread>> = LazyLock::new(|| {
@@ -130,7 +133,7 @@ impl<DB: TransactionStore> Overdue for ObservedCall<DB> {
     fn is_overdue(&self) -> bool {
         let (now, seen) = (self.now(), lock(&self.observations));
         self.patience.is_some_and(|patience| {
-            let due = (seen.last_seen + patience).max(seen.last_sent + Millis(patience.0 / 4));
+            let due = (seen.last_seen + patience).max(seen.last_sent + RETRY_DELAY);
             seen.interruption.is_none() && now >= due
         })
     }
