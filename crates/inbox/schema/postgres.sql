@@ -840,6 +840,7 @@ CREATE VIEW handstamp.unfinished_jobs AS
                 CASE
                     WHEN dead_letters.taken > 0 AND dead_letters.replay_at > statement_timestamp() THEN 'running'::text
                     WHEN dead_letters.replay_at IS NULL AND dead_letters.replay_error = 'stopped by an operator'::text THEN 'stopped'::text
+                    WHEN dead_letters.failed_build IS NOT NULL AND dead_letters.failure_job IS NULL AND dead_letters.parked_at > (now() - '168:00:00'::interval) THEN 'retrying'::text
                     WHEN dead_letters.replay_at IS NULL AND (dead_letters.reason <> ALL (ARRAY['blocked'::text, 'early'::text])) THEN 'failed'::text
                     WHEN (dead_letters.attempts + dead_letters.replays) > 0 THEN 'retrying'::text
                     ELSE 'waiting'::text
@@ -1399,6 +1400,7 @@ BEGIN
             WHEN is_called THEN 'decided'
             WHEN copy.outcome = 'dropped' THEN 'cancelled'
             WHEN copy.reason IN ('unknown', 'transaction_ended_by_handler') OR copy.replay_error = 'stopped by an operator' THEN 'decided'
+            WHEN copy.failed_build IS NOT NULL AND copy.parked_at > now() - interval '168 hours' THEN 'waiting'
             WHEN copy.reason IN ('blocked', 'early') THEN 'waiting' ELSE 'failed' END;
         IF state = 'cancelled' AND has_table_privilege('handstamp.sweeps'::regclass, 'SELECT') THEN
             CONTINUE WHEN EXISTS (SELECT FROM handstamp.sweeps

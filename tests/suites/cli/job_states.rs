@@ -10,11 +10,12 @@ use crate::console_server::ConsoleServer;
 use crate::jobs_page::{assert_has, listed};
 
 const PARKED: &str = "was_stored = true, reason = 'failed', attempts = 5";
+const UNREAD: &str = "was_stored = true, reason = 'decode', attempts = 1, replay_at = NULL, failed_build = 1";
 const STOPPED: &str = "replay_at = NULL, replay_error = 'stopped by an operator'";
 const UNFINISHED: [&str; 5] = ["waiting", "running", "retrying", "stopped", "failed"];
 
 /// A job's id, the changes to its row, and its state.
-const ROWS: [(&str, &[&str], &str); 14] = [
+const ROWS: [(&str, &[&str], &str); 17] = [
     ("new", &["taken = 0"], "waiting"),
     ("leased", &["taken = 1, replay_at = LATER"], "running"),
     ("abandoned", &["taken = 1, replay_at = LONG_AGO"], "waiting"),
@@ -23,6 +24,9 @@ const ROWS: [(&str, &[&str], &str); 14] = [
     ("parked-leased", &[PARKED, "replay_at = LATER, taken = 1"], "running"),
     ("parked-stopped", &[PARKED, STOPPED], "stopped"),
     ("given-up", &[PARKED, "replay_at = NULL"], "failed"),
+    ("unread", &[UNREAD], "retrying"),
+    ("unread-for-long", &[UNREAD, "parked_at = EARLIER"], "failed"),
+    ("unread-refunded", &[UNREAD, "failure_job = 'refund'"], "failed"),
     ("replayed-untried", &["was_stored = true, reason = 'crashed'"], "waiting"),
     ("blocked", &["was_stored = true, reason = 'blocked', replay_at = NULL"], "waiting"),
     ("blocked-stopped", &["was_stored = true, reason = 'blocked'", STOPPED], "stopped"),
@@ -49,10 +53,10 @@ on_both! {
     async fn populated() -> anyhow::Result<Fixture<Db>> {
         let (fixture, outbox) = (Fixture::<Db>::new().await, Outbox::without_relay());
         apply::<pay>(&fixture.pool, &Message::builder().header("event_id", "webhook").build()).await?;
-        let later = if fixture.url.starts_with("sqlite") { "4102444800" } else { "'2100-01-01'" };
+        let (earlier, later) = if fixture.url.starts_with("sqlite") { ("946684800", "4102444800") } else { ("'2000-01-01'", "'2100-01-01'") };
         for (row, (id, changes, ..)) in (2..).zip(ROWS) {
             outbox.submit(&mut *fixture.pool.acquire().await?, Job::untyped("payouts", &0).id(id)).await?;
-            let changes = changes.join(", ").replace("LATER", later);
+            let changes = changes.join(", ").replace("EARLIER", earlier).replace("LATER", later);
             fixture.execute(&format!("UPDATE handstamp.dead_letters SET {changes} WHERE id = {row}")).await;
         }
         for (id, _) in TIMERS {

@@ -77,6 +77,7 @@ pub async fn record_failure<DB: Store>(
     // A schedule goes on after a period that has no retry, and so overtakes it.
     let is_retried = row.has_reason(Reason::Failed) && row.retried_for.is_some();
     let awaits_deploy = (is_new || is_retried)
+        && !(row.began_as_job() && spec.on_dead.is_some())
         && (holds || (rule == HoldRule::Never && !row.is_period()))
         && rule.awaits_deploy(reason.prospect(false, row.event_key.is_some()));
     let failed_build = if awaits_deploy { Some(executable::current().await) } else { None };

@@ -76,6 +76,7 @@ const FIND_ON_SQLITE: &str = r#"
                     WHEN outcome = 'dropped' THEN 'cancelled'
                     WHEN reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator'
                         THEN 'decided'
+                    WHEN failed_build IS NOT NULL AND parked_at > {now + -604800} THEN 'waiting'
                     WHEN reason IN ('blocked', 'early') THEN 'waiting' ELSE 'failed' END,
                id, timer_name, payload, message_key, headers, NULL, NULL FROM job_rows
         UNION ALL

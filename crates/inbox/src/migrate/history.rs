@@ -106,6 +106,7 @@ macro_rules! include_migrations {
             "0086_chains"
             "0087_tenants"
             "0088_tenant_jobs"
+            "0089_releasable_jobs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -14,11 +14,14 @@ pub(crate) const IS_JOB: (&str, &str) = (
 );
 
 /// The name of the [`JobState`] of the row `d`. An applied job has a row only if it was once parked.
+///
+/// An application may replace a `failed` job, so one that a deploy can release is `retrying` for `MAX_RELEASE_AGE`.
 pub(crate) const ROW_STATE: (&str, &str) = (
     "row_state",
     "CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
           WHEN d.taken > 0 AND d.replay_at > {statement_time} THEN 'running'
           WHEN {is_stopped} THEN 'stopped'
+          WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > {now + -604800} THEN 'retrying'
           WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
           WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END",
 );
@@ -56,7 +59,7 @@ pub enum JobState {
     Waiting,
     /// A worker has leased it. After a crash, the state remains until the lease expires.
     Running,
-    /// An attempt failed, and another is scheduled.
+    /// An attempt failed, and another is scheduled or waits for a deploy.
     Retrying,
     /// An operator stopped its retries, and must replay or drop it.
     Stopped,

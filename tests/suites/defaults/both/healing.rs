@@ -4,7 +4,7 @@ use std::iter::repeat_n;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use handstamp::{Json, Warning, idempotent};
+use handstamp::{Job, JobRef, JobState, Json, Outbox, Warning, idempotent};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
 use handstamp_inbox::dead_letters::replays;
@@ -15,7 +15,8 @@ use handstamp_tests::{Record, Running, eventually};
 use super::super::{Connection, HOUR};
 use super::shop::Source::{Jobs, Kafka, Queue};
 use super::shop::{
-    BAD, BY_KEY, Consume, DEFAULT, KNOWN, SOON, STATED_LIMIT, STORED, Shop, Source, UNREACHABLE, consume,
+    BAD, BY_KEY, Consume, DEFAULT, KNOWN, Move, SOON, STATED_LIMIT, STORED, Shop, Source, UNREACHABLE,
+    consume,
 };
 
 /// A version of the handler that cannot read a move.
@@ -118,6 +119,28 @@ async fn another_build_applies_what_the_last_could_not_read_and_a_restart_does_n
         new.stop().await.unwrap();
     }))
     .await;
+}
+
+#[tokio::test]
+async fn a_job_that_a_deploy_will_run_is_not_reported_as_failed() {
+    let (shop, outbox) = (Shop::new(Jobs).await, Outbox::without_relay());
+    let old = shop.start(OUTDATED);
+    shop.until("{}consumers", 1).await;
+    let job = || Job::untyped("moves", &Move { number: 0, customer: 0, city: KNOWN.into() }).id("move");
+    let mut connection = shop.pool.acquire().await.unwrap();
+    outbox.submit(&mut *connection, job()).await.unwrap();
+    shop.until_open("reason = 'decode'", 1).await;
+    old.stop().await.unwrap();
+
+    let status = outbox.job_status(&mut *connection, JobRef::untyped("moves", "move")).await.unwrap();
+    assert_eq!(status.unwrap().state, JobState::Retrying);
+    // A refusal would advise a new id, and both jobs would then run.
+    outbox.submit(&mut *connection, job()).await.unwrap();
+    drop(connection);
+    deploy(&shop).await;
+    let (_, new) = start_quickly(&shop, DEFAULT);
+    shop.assert_in_order(1).await;
+    new.stop().await.unwrap();
 }
 
 #[tokio::test]
