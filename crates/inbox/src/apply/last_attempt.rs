@@ -6,6 +6,7 @@ use sqlx::Pool;
 
 use super::BatchRow;
 use super::leased::UNKNOWN_OUTCOME;
+use super::read::read_key;
 use crate::api::{HandlerSpec, Store};
 use crate::calls;
 use crate::db::{ConsumerId, executable};
@@ -79,7 +80,7 @@ pub async fn record_failure<DB: Store>(
     let awaits_deploy = (is_new || is_retried)
         && !(row.began_as_job() && spec.on_dead.is_some())
         && (holds || (rule == HoldRule::Never && !row.is_period()))
-        && rule.awaits_deploy(reason.prospect(false, row.event_key.is_some()));
+        && rule.awaits_deploy(prospect(spec, row, reason, false));
     let failed_build = if awaits_deploy { Some(executable::current().await) } else { None };
     let is_new_cause = (awaits_deploy || row.awaits_deploy) && !row.has_reason(reason);
     let failed =
@@ -118,8 +119,7 @@ fn holds(spec: &HandlerSpec, row: &WaitingRow, rule: HoldRule, reason: Reason, w
     // A job's failure job must run before the next job of its key, and then releases that.
     let awaits_failure_job = row.began_as_job() && spec.on_dead.is_some() && reason != Reason::Collision;
     // A final dead letter that 0.2 stored may hold its key.
-    let is_unchanged =
-        row.has_reason(reason) && reason.prospect(false, row.event_key.is_some()) == Prospect::Hopeless;
+    let is_unchanged = row.has_reason(reason) && prospect(spec, row, reason, false) == Prospect::Hopeless;
     let stays_in_doubt = reason == Reason::Rejected && row.has_reason(Reason::TransactionEnded);
     if awaits_failure_job || is_unchanged || stays_in_doubt {
         return true;
@@ -129,5 +129,12 @@ fn holds(spec: &HandlerSpec, row: &WaitingRow, rule: HoldRule, reason: Reason, w
     // Its retries begin only once it is first, so the waits behind several bad messages would add up.
     let parked_at = UNIX_EPOCH + Duration::from_secs(row.parked_at.unsigned_abs());
     let is_recent = spec.options.failures.retry_for > Some(parked_at.elapsed().unwrap_or_default().into());
-    rule.holds(reason.prospect(will_retry && is_recent, row.event_key.is_some()))
+    rule.holds(prospect(spec, row, reason, will_retry && is_recent))
+}
+
+fn prospect(spec: &HandlerSpec, row: &WaitingRow, reason: Reason, has_retries: bool) -> Prospect {
+    // `mode = upsert` stores no event key.
+    let has_event_key =
+        row.event_key.is_some() || (reason == Reason::Tombstone && read_key(spec, &row.message()).is_ok());
+    reason.prospect(has_retries, has_event_key)
 }

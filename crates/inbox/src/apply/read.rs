@@ -141,30 +141,9 @@ impl<'a> DecodedMessage<'a> {
             Some(Err(error)) => (None, Some(error)),
         };
         let nothing = Self { version, ..nothing };
-        let key = match caught(|| spec.key.read(message)) {
-            Ok(key) => key,
-            Err(error) => return nothing.unreadable(batch, Reason::Key, error + &spec.key.advice(message)),
-        };
-        if spec.options.by_day
-            && let Err(why) = dated(&key, SystemTime::now())
-        {
-            return nothing.unreadable(batch, Reason::Key, why);
-        }
-        let keyed = if spec.options.upsert {
-            Self { key: Some(key), ..nothing }
-        } else {
-            let fingerprint = (spec.options.on_collision != OnCollision::Off).then(|| {
-                let own = spec.fingerprint(message);
-                if !batch.has_only_jobs() {
-                    return own;
-                }
-                // A later submission of the id is compared with this, by code that knows only the handler's `volatile`.
-                let payload = Fingerprint { stable: own.declared, ..own };
-                Envelope::of(message).map_or(payload, |envelope| envelope.seal(payload))
-            });
-            let fingerprint = fingerprint.map(|own| with_tenant(own, &nothing.tenant));
-            let event_time = checked_time(spec, message, &key, batch);
-            Self { stored: Some(key.stored()), key: Some(key), fingerprint, event_time, ..nothing }
+        let keyed = match read_key(spec, message) {
+            Ok(key) => nothing.with_key(spec, key, batch),
+            Err(error) => return nothing.unreadable(batch, Reason::Key, error),
         };
         if let Some(error) = unversioned {
             return keyed.unreadable(batch, Reason::Version, error);
@@ -173,6 +152,24 @@ impl<'a> DecodedMessage<'a> {
             return keyed.given_up(ParkCause { reason: *reason, error: error.clone(), attempts: *attempts });
         }
         Self { intent: if batch.only_stores(spec) { Intent::Store } else { Intent::Apply }, ..keyed }
+    }
+
+    fn with_key(self, spec: &HandlerSpec, key: Key, batch: &Batch) -> Self {
+        if spec.options.upsert {
+            return Self { key: Some(key), ..self };
+        }
+        let fingerprint = (spec.options.on_collision != OnCollision::Off).then(|| {
+            let own = spec.fingerprint(self.message);
+            if !batch.has_only_jobs() {
+                return own;
+            }
+            // A later submission of the id is compared with this, by code that knows only the handler's `volatile`.
+            let payload = Fingerprint { stable: own.declared, ..own };
+            Envelope::of(self.message).map_or(payload, |envelope| envelope.seal(payload))
+        });
+        let fingerprint = fingerprint.map(|own| with_tenant(own, &self.tenant));
+        let event_time = checked_time(spec, self.message, &key, batch);
+        Self { stored: Some(key.stored()), key: Some(key), fingerprint, event_time, ..self }
     }
 
     /// Returns the earliest time that the event can have, if that is old enough for its key to have been pruned.
@@ -215,7 +212,12 @@ impl<'a> DecodedMessage<'a> {
                     "the message has no payload (a tombstone), {obstacle}; to apply deletes, take an `Option` and keep \
                      `key` and `when` off the payload, or to ignore them, set `on_tombstone = skip`"
                 );
-                self.unreadable(batch, Reason::Tombstone, error)
+                // With an event key, another build can apply it, so it must keep its place in the order.
+                let keyed = match read_key(spec, self.message) {
+                    Ok(key) => self.with_key(spec, key, batch),
+                    Err(_) => self,
+                };
+                keyed.unreadable(batch, Reason::Tombstone, error)
             }
         }
     }
@@ -228,6 +230,14 @@ impl<'a> DecodedMessage<'a> {
     fn given_up(self, park_cause: ParkCause) -> Self {
         Self { intent: Intent::Park, park_cause: Some(park_cause), ..self }
     }
+}
+
+pub(super) fn read_key(spec: &HandlerSpec, message: &Message) -> Result<Key, String> {
+    let key = caught(|| spec.key.read(message)).map_err(|error| error + &spec.key.advice(message))?;
+    if spec.options.by_day {
+        dated(&key, SystemTime::now())?;
+    }
+    Ok(key)
 }
 
 /// Reads the event's time if the handler checks for late events. A replay is exempt, because an operator has decided.

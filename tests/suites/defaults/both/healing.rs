@@ -25,6 +25,22 @@ async fn outdated(_: Json<Vec<i64>>, conn: &mut Connection) -> sqlx::Result<()> 
     sqlx::query("SELECT 1").execute(conn).await.map(drop)
 }
 
+/// A version of the handler that records a tombstone as the move 0.
+#[idempotent(consumer = "moves", key = header("event_id"))]
+async fn deleting(event: Option<Json<Move>>, conn: &mut Connection) -> sqlx::Result<()> {
+    let number = event.map_or(0, |Json(event)| event.number);
+    sqlx::query("INSERT INTO moves (number, customer) VALUES ($1, 0)")
+        .bind(number)
+        .execute(conn)
+        .await
+        .map(drop)
+}
+
+#[idempotent(consumer = "moves", key = header("event_id"), mode = upsert("a test"))]
+async fn outdated_upsert(_: Json<Move>, conn: &mut Connection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(conn).await.map(drop)
+}
+
 const OUTDATED: Consume = consume!(outdated);
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -90,6 +106,27 @@ async fn neither_an_empty_key_nor_a_tombstone_without_an_event_key_holds_anythin
     shop.until("moves", 2).await;
     shop.until_open("order_key IS NULL", 2).await;
     worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_tombstone_with_an_event_key_stays_ahead_of_its_customers_return() {
+    let handlers: [Consume; 3] = [DEFAULT, STORED, consume!(outdated_upsert)];
+    join_all(handlers.map(async |handler| {
+        let shop = Shop::new(Kafka(3)).await;
+        shop.topic().produce(Record::tombstone().key("0").header("event_id", "0").partition(0)).await;
+        let payload = format!(r#"{{"number": 1, "customer": 0, "city": "{KNOWN}"}}"#);
+        shop.send_raw(&[(Some("1".into()), Some("0".into()), payload)]).await;
+        let old = shop.start(handler);
+        shop.until_open("reason = 'tombstone' AND failed_build IS NOT NULL", 1).await;
+        shop.until_open("order_key IS NOT NULL", 2).await;
+        old.stop().await.unwrap();
+
+        deploy(&shop).await;
+        let (_, new) = start_quickly(&shop, consume!(deleting));
+        shop.assert_in_order(2).await;
+        new.stop().await.unwrap();
+    }))
+    .await;
 }
 
 #[tokio::test]

@@ -52,7 +52,8 @@ impl<DB: Store> Executor<'_, DB> {
         let is_overtaken = matches!(self.context.batch.origin, Origin::Direct)
             && self.handler.spec.options.order != Order::None
             && self.members[index].message.ordering_key().is_some();
-        if rule.awaits_deploy(letter.reason.prospect(false, letter.key.is_some())) && !is_overtaken {
+        let prospect = letter.reason.prospect(false, self.members[index].key.is_some());
+        if rule.awaits_deploy(prospect) && !is_overtaken {
             letter.failed_build = Some(executable::current().await);
         }
         let written = park::write_blocking(inbox.transaction(), &letter).await;

@@ -123,7 +123,7 @@ fn machine<DB: Store>(
     };
     let prospect = |decoded: &DecodedMessage<'_>| {
         decoded.park_cause.as_ref().map_or(Prospect::Replay, |cause| {
-            cause.reason.prospect(context.retries.is_some(), decoded.stored.is_some())
+            cause.reason.prospect(context.retries.is_some(), decoded.key.is_some())
         })
     };
     let machine = machine.holding(members.iter().map(|decoded| (decoded.hold, prospect(decoded))).collect());
