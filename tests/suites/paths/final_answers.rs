@@ -18,6 +18,7 @@ crate::own_process::tests! {
     a_dropped_delivery_stays_dropped: dropped(Fixture::queue(), handlers::ONCE);
     a_dropped_call_is_not_made: dropped(Fixture::kafka(), handlers::LEASED_ONCE);
     an_original_keeps_its_place_when_a_spare_copy_is_dropped: spare_copy();
+    a_waiting_original_keeps_its_place_when_a_spare_copy_is_dropped: spare_copy_of_a_waiting_event();
     a_resent_webhook_does_not_retry_a_rejection: webhook();
 }
 
@@ -116,6 +117,24 @@ async fn spare_copy() {
     fixture.until_waiting("reason = 'resent'", 1).await;
     fixture.script.set_all(Behaviour::Succeed);
     fixture.replay().await;
+    fixture.assert_applied_in_order().await;
+    worker.stop().await;
+}
+
+async fn spare_copy_of_a_waiting_event() {
+    let mut fixture = Fixture::kafka().await;
+    fixture.send_keyed(&["a"], Behaviour::Fail).await;
+    let deposit = fixture.send_keyed(&["a"], Behaviour::Succeed).await;
+    fixture.send(&deposit).await;
+    fixture.send_keyed(&["a"], Behaviour::Succeed).await;
+    let worker = fixture.start(handlers::ONCE).await;
+    fixture.until_waiting("true", 4).await;
+    let spare =
+        Selection { letters: vec![letters(&fixture, "blocked").await.letters[1]], ..Selection::default() };
+    replays::drop_letters(fixture.pool(), &spare).await.unwrap();
+    fixture.script.set_all(Behaviour::Succeed);
+    fixture.until_waiting("reason = 'resent' AND order_key IS NOT NULL", 1).await;
+    replays::request(fixture.pool(), &letters(&fixture, "resent").await).await.unwrap();
     fixture.assert_applied_in_order().await;
     worker.stop().await;
 }

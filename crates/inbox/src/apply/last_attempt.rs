@@ -10,6 +10,7 @@ use super::read::read_key;
 use crate::api::{HandlerSpec, Store};
 use crate::calls;
 use crate::db::{ConsumerId, executable};
+use crate::dead_letters::final_answers;
 use crate::failure::{Failure, Reason};
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT, WaitingRow, transitions};
 use handstamp_flow::{HoldRule, OnUnknown, Prospect, SourceOrder};
@@ -74,7 +75,11 @@ pub async fn record_failure<DB: Store>(
     let error = if is_checked { calls::without_doubt(last_error) } else { error };
     let is_stored = row.has_reason(Reason::Stored);
     let rule = hold_rule::<DB>(pool, spec, row).await?;
-    let holds = holds(spec, row, rule, reason, retry_in.is_some());
+    // An operator may have dropped only a spare copy, so the original keeps its place.
+    let is_original = reason == Reason::Resent
+        && !row.has_reason(reason)
+        && (row.has_failed() || final_answers::is_original(pool, row.id).await?);
+    let holds = holds(spec, row, rule, if is_original { Reason::Failed } else { reason }, retry_in.is_some());
     // A schedule goes on after a period that has no retry, and so overtakes it.
     let is_retried = row.has_reason(Reason::Failed) && row.retried_for.is_some();
     let awaits_deploy = (is_new || is_retried)
@@ -124,8 +129,6 @@ fn holds(spec: &HandlerSpec, row: &WaitingRow, rule: HoldRule, reason: Reason, w
     if awaits_failure_job || is_unchanged || stays_in_doubt {
         return true;
     }
-    // A row that has failed before is the original, and an operator may have dropped only a spare copy.
-    let reason = if reason == Reason::Resent && row.has_failed() { Reason::Failed } else { reason };
     // Its retries begin only once it is first, so the waits behind several bad messages would add up.
     let parked_at = UNIX_EPOCH + Duration::from_secs(row.parked_at.unsigned_abs());
     let is_recent = spec.options.failures.retry_for > Some(parked_at.elapsed().unwrap_or_default().into());

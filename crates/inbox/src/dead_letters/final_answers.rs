@@ -2,8 +2,11 @@
 //!
 //! Such an event leaves no key in the inbox, so no program can take it for applied. Each claim looks for its row instead.
 
-use crate::db::{ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, expand, sql};
+use sqlx::Pool;
+
+use crate::db::{ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, acquire, expand, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 use crate::transaction::claim::IS_FINAL;
 use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::{ROW, WaitingRow};
@@ -57,6 +60,22 @@ pub(crate) async fn of_key<DB: Dialect>(
     .fetch_all(connection)
     .timed::<DB>(STEP)
     .await
+}
+
+/// Returns whether a row arrived before every final answer for its event key.
+pub(crate) async fn is_original<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<bool, Failure> {
+    sql(expand!(
+        "SELECT ((SELECT min(id + 0) FROM handstamp.dead_letters
+                  WHERE consumer = own.consumer AND event_key = own.event_key AND {is_final}) > own.id) IS TRUE
+         FROM handstamp.dead_letters own WHERE own.id = $1",
+        FINAL
+    ))
+    .persistent(false)
+    .bind(id)
+    .fetch_optional(&mut *acquire(pool).await?)
+    .timed::<DB>(STEP)
+    .await
+    .map(Option::unwrap_or_default)
 }
 
 /// Returns whether an event key has a call that may have taken effect, unless an operator has decided to run `own`.
