@@ -240,12 +240,13 @@ pub(super) fn read_key(spec: &HandlerSpec, message: &Message) -> Result<Key, Str
     Ok(key)
 }
 
-/// Reads the event's time if the handler checks for late events. A replay is exempt, because an operator has decided.
+/// Reads the event's time if the handler checks for late events. A waiting row is exempt if it has passed that check, or an
+/// operator has decided.
 fn checked_time(spec: &HandlerSpec, message: &Message, key: &Key, batch: &Batch) -> EventTime {
     let prunes = spec.options.retention.is_some();
     if !(prunes || HAD_RETENTION.contains(spec.type_id))
         || spec.options.on_late == OnLate::Apply
-        || batch.letter().is_some()
+        || batch.waiting().is_some_and(|waiting| !waiting.rows.iter().any(|row| row.may_be_late))
     {
         return EventTime::Absent;
     }

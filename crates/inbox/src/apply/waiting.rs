@@ -62,6 +62,8 @@ pub struct BatchRow {
     may_take_key: bool,
     pub(super) has_failed: bool,
     pub(super) is_unknown: bool,
+    /// Whether it was parked before its lateness was checked, and can run without an operator.
+    pub(super) may_be_late: bool,
     /// Whether it is a failure job that only an operator may run, and none has been asked yet.
     pub(super) follows_doubt: bool,
     /// The row whose key it releases, if it is a failure job.
@@ -138,6 +140,7 @@ impl BatchRow {
             may_take_key: row.order_key.is_none() && row.ordering_key().is_some() && row.has_failed(),
             has_failed: row.has_failed(),
             is_unknown: row.has_reason(Reason::Unknown),
+            may_be_late: row.awaits_deploy && !row.began_as_job(),
             follows_doubt: transitions::follows_doubt(row) && !row.has_reason(Reason::Unknown),
             failed_row: transitions::failed_row(row),
             submitted_at: row.began_as_job().then_some(row.parked_at),
@@ -165,6 +168,7 @@ impl WaitingOrigin {
             may_take_key: true,
             has_failed: false,
             is_unknown: false,
+            may_be_late: false,
             follows_doubt: false,
             failed_row: None,
             submitted_at: None,

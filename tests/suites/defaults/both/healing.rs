@@ -41,6 +41,11 @@ async fn outdated_upsert(_: Json<Move>, conn: &mut Connection) -> sqlx::Result<(
     sqlx::query("SELECT 1").execute(conn).await.map(drop)
 }
 
+#[idempotent(consumer = "moves", key = header("event_id"), retention = "7 days", event_time = header("at"), on_late = skip)]
+async fn pruning(Json(event): Json<Move>, conn: &mut Connection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO moves (number) VALUES ($1)").bind(event.number).execute(conn).await.map(drop)
+}
+
 const OUTDATED: Consume = consume!(outdated);
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -203,6 +208,33 @@ async fn a_deploy_leaves_to_a_person_what_may_no_longer_be_wanted() {
     new.stop().await.unwrap();
     assert_eq!(shop.applied().await, [0]);
     assert_eq!(unattended::count(&shop.pool, ConsumerId(1)).await.unwrap().holder, Some(2));
+}
+
+#[tokio::test]
+async fn a_deploy_neither_repeats_nor_skips_an_event_whose_key_may_have_been_pruned() {
+    let shop = Shop::new(Kafka(1)).await;
+    for (number, year) in [(0, 2021), (1, 2100)] {
+        let record = Record::new(format!(r#"{{"number": {number}, "customer": 0, "city": ""}}"#))
+            .key(number.to_string());
+        let record =
+            record.header("event_id", number.to_string()).header("at", format!("{year}-01-01T00:00:00Z"));
+        shop.topic().produce(record).await;
+    }
+    let old = shop.start(OUTDATED);
+    shop.until_open("reason = 'decode'", 2).await;
+    old.stop().await.unwrap();
+    let (_, new) = start_quickly(&shop, consume!(pruning));
+    shop.until("{}sweeps", 1).await;
+    // 2023, in seconds since 2020.
+    shop.execute("UPDATE {}sweeps SET forgotten_before = 100000000").await;
+    deploy(&shop).await;
+    shop.until("moves WHERE number = 1", 1).await;
+    shop.until_open("reason = 'late'", 1).await;
+    assert_eq!(shop.applied().await, [1]);
+
+    replays::request(&shop.pool, &Selection { letters: vec![1], ..Selection::default() }).await.unwrap();
+    shop.until("moves", 2).await;
+    new.stop().await.unwrap();
 }
 
 #[tokio::test]

@@ -134,13 +134,14 @@ fn machine<DB: Store>(
         OnCollision::Skip => machine.skipping_collisions(),
     };
     let machine = match spec.options.on_late {
-        OnLate::Park | OnLate::Apply => machine,
-        OnLate::Skip => {
+        // A dead letter may have become late only while it waited.
+        OnLate::Skip if batch.letter().is_none() => {
             let undated = (0..)
                 .zip(members)
                 .filter(|(_, decoded)| matches!(decoded.event_time, EventTime::Unreadable { .. }));
             machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
         }
+        OnLate::Park | OnLate::Apply | OnLate::Skip => machine,
     };
     let machine = match spec.options.failures.on_failure {
         OnFailure::Park if batch.letter().is_none() => machine,
