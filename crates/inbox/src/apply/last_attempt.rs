@@ -115,7 +115,9 @@ async fn hold_rule<DB: Store>(
     let may_scatter = !has_key && row.topic.is_some();
     let is_unordered = row.source_name() == DIRECT_SOURCE || row.unit == Some(NO_UNIT);
     let is_kept = !(is_unordered || (may_scatter && transitions::is_scattered(pool, row.id).await?));
-    let source = SourceOrder { has_key, is_kept: is_kept || (has_key && row.order_key.is_some()) };
+    // A dead letter that 0.2 left holding an empty key keeps that while it is retried.
+    let is_holding = row.order_key.is_some() && (has_key || (row.message_key.is_some() && row.has_failed()));
+    let source = SourceOrder { has_key, is_kept: is_kept || is_holding };
     Ok(HoldRule::of(spec.options.order, spec.options.workers.is_some(), source))
 }
 

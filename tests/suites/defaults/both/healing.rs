@@ -15,7 +15,7 @@ use handstamp_tests::{Record, Running, eventually};
 use super::super::{Connection, HOUR};
 use super::shop::Source::{Jobs, Kafka, Queue};
 use super::shop::{
-    BAD, BY_KEY, Consume, DEFAULT, KNOWN, Move, SOON, STATED_LIMIT, STORED, Shop, Source, UNREACHABLE,
+    BAD, BY_KEY, Consume, DEFAULT, KNOWN, Move, NEW, SOON, STATED_LIMIT, STORED, Shop, Source, UNREACHABLE,
     consume,
 };
 
@@ -111,6 +111,23 @@ async fn neither_an_empty_key_nor_a_tombstone_without_an_event_key_holds_anythin
     shop.until("moves", 2).await;
     shop.until_open("order_key IS NULL", 2).await;
     worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_retry_that_0_2_stored_keeps_holding_an_empty_key() {
+    let mut shop = Shop::new(Kafka(3)).await;
+    shop.send([(0, NEW), (0, KNOWN)]).await;
+    let old = shop.start(DEFAULT);
+    shop.until_open("order_key IS NOT NULL", 2).await;
+    old.stop().await.unwrap();
+    shop.execute("UPDATE {}dead_letters SET message_key = substr(message_key, 1, 0), replays = 0").await;
+    shop.postpone_retries(false).await;
+
+    let new = shop.start(DEFAULT);
+    shop.until_open("replays > 0", 1).await;
+    shop.add_city().await;
+    shop.assert_in_order(2).await;
+    new.stop().await.unwrap();
 }
 
 #[tokio::test]
