@@ -8,6 +8,7 @@ mod capacity;
 mod cell;
 mod changes;
 mod commands;
+mod corrections;
 mod crashes;
 mod exclusion;
 mod final_answers;

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 pub const CRASHING: &str = "the handler ends the process";
+/// An event for this account always succeeds.
+pub const CORRECT: &str = "correct";
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Event {
@@ -96,6 +98,9 @@ impl Script {
     }
 
     pub fn behaviour(&self, event: &Event) -> Behaviour {
+        if event.account == CORRECT {
+            return Behaviour::Succeed;
+        }
         let state = self.state();
         state.exceptions.get(&event.number).copied().unwrap_or(state.default)
     }

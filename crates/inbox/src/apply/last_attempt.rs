@@ -88,8 +88,17 @@ pub async fn record_failure<DB: Store>(
         && rule.awaits_deploy(prospect(spec, row, reason, false));
     let failed_build = if awaits_deploy { Some(executable::current().await) } else { None };
     let is_new_cause = (awaits_deploy || row.awaits_deploy) && !row.has_reason(reason);
-    let failed =
-        transitions::FailedRow { id: row.id, on_dead, holds, is_settled, is_new_cause, failed_build };
+    // Doubt must be recorded, even if the payload has since been corrected.
+    let revision = row.revision().filter(|_| !matches!(reason, Reason::Unknown | Reason::TransactionEnded));
+    let failed = transitions::FailedRow {
+        id: row.id,
+        on_dead,
+        holds,
+        is_settled,
+        is_new_cause,
+        failed_build,
+        revision,
+    };
     if is_stored {
         if let Some(own) = BatchRow::of(spec, row).own_key.filter(|_| holds) {
             transitions::leave_unit(pool, row.id, own).await?;

@@ -9,7 +9,7 @@ use super::rate_gate::Place;
 use super::read::DecodedMessage;
 use super::units::unit_of;
 use crate::api::{HandlerSpec, Store};
-use crate::db::ConsumerId;
+use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{Failure, Reason};
 use crate::transaction::Connections;
 use crate::transaction::claim::{Claim, LeasedJob};
@@ -56,6 +56,8 @@ pub struct BatchRow {
     /// Set if its handler has a rate limit.
     pub place: Option<Arc<Place>>,
     token: LeaseToken,
+    /// See [`WaitingRow::revision`].
+    pub(super) revision: Option<i32>,
     /// Its own order key, while it is stored under that of its unit.
     pub(super) own_key: Option<OrderDigest>,
     /// Whether it may take an order key while it runs.
@@ -134,6 +136,7 @@ impl BatchRow {
             successor: None,
             place: None,
             token: LeaseToken::of(row),
+            revision: row.revision(),
             own_key: (is_rescued && !is_unordered)
                 .then(|| order_keys::of_message(source, row.message_key.as_deref(), row.unit))
                 .flatten(),
@@ -164,6 +167,7 @@ impl WaitingOrigin {
             successor: None,
             place: None,
             token: LeaseToken::default(),
+            revision: None,
             own_key: None,
             may_take_key: true,
             has_failed: false,
@@ -243,23 +247,32 @@ impl WaitingOrigin {
 
     /// Returns whether closing the rows takes only one statement, which the guard can then run.
     pub(super) fn closes_at_once(&self) -> bool {
-        self.rows.iter().all(|row| row.failed_row.is_none() && !row.may_take_key)
+        self.rows.iter().all(|row| row.failed_row.is_none() && !row.may_take_key && row.revision.is_none())
     }
 
-    /// Closes rows. Fails with `Superseded` if one is already closed.
+    /// Closes rows. Fails with `Superseded` if one is already closed, or has another revision and no call `was_made`.
     pub(super) async fn close<DB: Store>(
         &self,
         connection: &mut DB::Connection,
         Closing { ids, outcomes, kept, lease, .. }: &Closing,
+        was_made: bool,
     ) -> Result<(), Failure> {
         for row in &self.rows[..ids.len()] {
             if let Some(failed) = row.failed_row {
                 Box::pin(transitions::release_failed_job::<DB>(connection, failed, row.id)).await?;
             }
         }
-        if self.rows.iter().any(|row| row.may_take_key) {
+        if self.rows.iter().any(|row| row.may_take_key || row.revision.is_some()) {
             // Closing must see a key that a row has taken, or that would stay blocked.
             transitions::lock_for_closing::<DB>(connection, ids).await?;
+        }
+        for row in self.rows[..ids.len()].iter().filter(|_| !was_made) {
+            if !may_run::has_revision::<DB>(connection, row.id, row.revision)
+                .timed::<DB>("checking held messages")
+                .await?
+            {
+                return Err(superseded());
+            }
         }
         let were_open = transitions::close_applied::<DB>(connection, ids, outcomes, kept, *lease).await?;
         were_open.ok_or_else(superseded)

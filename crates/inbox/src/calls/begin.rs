@@ -14,7 +14,7 @@ use crate::keys;
 use crate::transaction::claim::UnitWait;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::rate_limits::{self, Permits};
-use crate::waiting::transitions;
+use crate::waiting::{may_run, transitions};
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateLimit};
 
@@ -42,6 +42,8 @@ pub struct CallLeaseRequest {
     pub idempotency_key: String,
     /// The id of its waiting row.
     pub row: Option<i64>,
+    /// That row's `replays` when it was read, if an operator can correct it.
+    pub revision: Option<i32>,
     /// Its tenant, if that has a rate limit.
     pub tenant: Option<(Vec<u8>, RateLimit)>,
     /// The units that the call must have to itself, or must not share with a retry.
@@ -197,8 +199,8 @@ pub async fn retract<DB: TransactionStore>(
     Ok(())
 }
 
-/// Locks the calls' waiting rows, and returns the indexes of the requests that have no closed one. An operator's drop either
-/// precedes this, or sees the call.
+/// Locks the calls' waiting rows, and returns the indexes of the requests that have no closed or corrected one. An operator's
+/// drop or correction either precedes this, or sees the call.
 async fn lock_rows<DB: TransactionStore>(
     connection: &mut DB::Connection,
     requests: &[Arc<CallLeaseRequest>],
@@ -216,6 +218,9 @@ async fn lock_rows<DB: TransactionStore>(
     for (index, request) in requests.iter().enumerate() {
         if let Some(id) = request.row {
             let Some(key) = keys.get(&id) else { continue };
+            if !may_run::has_revision::<DB>(connection, id, request.revision).await? {
+                continue;
+            }
             // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
             if key.as_ref() != Some(&request.key) {
                 transitions::set_event_key::<DB>(connection, id, &request.key).await?;

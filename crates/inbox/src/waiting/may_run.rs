@@ -119,6 +119,21 @@ impl LeaseToken {
     }
 }
 
+/// Returns whether a locked row still has its [`revision`](WaitingRow::revision), if it had one.
+pub(crate) async fn has_revision<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    id: i64,
+    revision: Option<i32>,
+) -> sqlx::Result<bool> {
+    let Some(revision) = revision else { return Ok(true) };
+    sql("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE id = $1 AND replays = $2)")
+        .persistent(false)
+        .bind(id)
+        .bind(revision)
+        .fetch_one(connection)
+        .await
+}
+
 /// Returns whether rows may still run: no operator has stopped or postponed them, and no other worker has tried them.
 pub(crate) async fn are_unchanged<DB: TransactionStore>(
     connection: &mut DB::Connection,

@@ -150,6 +150,11 @@ impl WaitingRow {
         self.headers.get_all(super::CORRECTED).next().is_some()
     }
 
+    /// Returns its `replays`, if an operator can correct it. A correction raises that, and so ends the attempts that are running.
+    pub(crate) fn revision(&self) -> Option<i32> {
+        self.has_failed().then_some(self.replays)
+    }
+
     /// Returns the id that `submit` returned, unless it is no job or was erased.
     #[must_use]
     pub fn job_id(&self) -> Option<&str> {

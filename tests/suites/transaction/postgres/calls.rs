@@ -24,30 +24,33 @@ async fn is_renewed(database: &Database<Store>, lease: Lease) -> bool {
     renew(&database.pool, &[lease], SPAN).await.unwrap()[0].expect("it is not locked")
 }
 
+fn terms(on_unknown: OnUnknown) -> CallTerms<'static> {
+    CallTerms {
+        consumer: "Credits",
+        key_definition: r#"header("event_id")"#,
+        duration: SPAN,
+        on_unknown,
+        rate_limit: None,
+    }
+}
+
+fn request(key: &str, row: Option<i64>) -> CallLeaseRequest {
+    CallLeaseRequest {
+        key: key.into(),
+        idempotency_key: format!("Credits:{key}"),
+        row,
+        ..CallLeaseRequest::default()
+    }
+}
+
 /// Requests leases for keys and their waiting rows.
 async fn ask_all(
     database: &Database<Store>,
     on_unknown: OnUnknown,
     calls: &[(&str, Option<i64>)],
 ) -> Vec<Option<CallLeaseResult>> {
-    let terms = CallTerms {
-        consumer: "Credits",
-        key_definition: r#"header("event_id")"#,
-        duration: SPAN,
-        on_unknown,
-        rate_limit: None,
-    };
-    let request = |&(key, row): &(&str, _)| {
-        Arc::new(CallLeaseRequest {
-            key: key.into(),
-            idempotency_key: format!("Credits:{key}"),
-            row,
-            ..CallLeaseRequest::default()
-        })
-    };
-    take(&Connections::of(&database.pool), &terms, &calls.iter().map(request).collect::<Vec<_>>())
-        .await
-        .unwrap()
+    let requests: Vec<_> = calls.iter().map(|&(key, row)| Arc::new(request(key, row))).collect();
+    take(&Connections::of(&database.pool), &terms(on_unknown), &requests).await.unwrap()
 }
 
 async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResult {
@@ -109,4 +112,22 @@ async fn each_call_of_a_group_gets_its_own_decision() {
     );
     assert!(is_renewed(&database, results[3].as_ref().unwrap().lease.unwrap()).await);
     assert_eq!(number(&database, "SELECT count(*) FROM {leases}").await, 3);
+}
+
+#[tokio::test]
+async fn no_call_begins_with_a_payload_that_was_corrected_since_it_was_read() {
+    let database = new_database().await;
+    Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await;
+    OUTBOX
+        .submit(&mut *database.pool.acquire().await.unwrap(), handstamp::Job::untyped("Credits", &()))
+        .await
+        .unwrap();
+    execute(&database, "UPDATE {dead_letters} SET reason = 'failed', was_stored = true").await;
+    handstamp_inbox::dead_letters::corrections::correct(&database.pool, 1, b"1", true).await.unwrap();
+    for (revision, begins) in [(0, false), (1, true)] {
+        let request = CallLeaseRequest { revision: Some(revision), ..request("a", Some(1)) };
+        let taken =
+            take(&Connections::of(&database.pool), &terms(OnUnknown::Park), &[Arc::new(request)]).await;
+        assert_eq!(taken.unwrap()[0].is_some(), begins);
+    }
 }

@@ -8,6 +8,7 @@ use super::savepoint::Savepoints;
 use super::{Executor, out_of_order};
 use crate::api::{Inbox, Store};
 use crate::apply::call::cancelled;
+use crate::apply::context::CallPhase;
 use crate::apply::learned::CHANGES_ROLE;
 use crate::apply::read::DecodedMessage;
 use crate::apply::{BatchDone, Duplicate, UnusableValue, WaitingOrigin};
@@ -104,7 +105,8 @@ impl<DB: Store> Executor<'_, DB> {
         if let (Ok(()), Some((waiting, closing)), false) =
             (&guarded, waiting.zip(closing.as_ref()), may_commit)
         {
-            guarded = waiting.close::<DB>(inbox.transaction().connection(), closing).await;
+            let was_made = matches!(self.phase, CallPhase::Made(_));
+            guarded = waiting.close::<DB>(inbox.transaction().connection(), closing, was_made).await;
         }
         if guarded.is_ok() && !may_commit && !resent.is_empty() {
             guarded = Box::pin(transitions::schedule_resent::<DB>(

@@ -170,6 +170,7 @@ impl<DB: Store> CallBatch<'_, DB> {
             key: stored_key,
             idempotency_key: format!("{}:{key}", handler.spec.consumer),
             row: batch.letter(),
+            revision: batch.waiting().and_then(|waiting| waiting.rows.first()?.revision),
             tenant: tenant
                 .zip(handler.spec.options.per_tenant.rate_limit)
                 .filter(|_| RateGate::is_enforced()),

@@ -58,11 +58,21 @@ pub struct FailedRow {
     pub is_new_cause: bool,
     /// The build that cannot apply it, if another is to try.
     pub failed_build: Option<Build>,
+    /// If set, the failure is recorded only while the row's `replays` has this value.
+    pub revision: Option<i32>,
 }
 
 impl From<i64> for FailedRow {
     fn from(id: i64) -> Self {
-        Self { id, on_dead: None, holds: true, is_settled: false, is_new_cause: false, failed_build: None }
+        Self {
+            id,
+            on_dead: None,
+            holds: true,
+            is_settled: false,
+            is_new_cause: false,
+            failed_build: None,
+            revision: None,
+        }
     }
 }
 
@@ -130,7 +140,7 @@ pub async fn replay_failed_in_doubt<DB: TransactionStore>(
 /// If the failure `is_retryable`, the row keeps the start of its retries, so that a longer `retry_for` resumes them.
 async fn record_replay<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead, holds, is_settled, is_new_cause, failed_build }: FailedRow,
+    FailedRow { id, on_dead, holds, is_settled, is_new_cause, failed_build, revision }: FailedRow,
     reason: Reason,
     error: &str,
     retry_in: Option<Duration>,
@@ -151,7 +161,8 @@ async fn record_replay<DB: TransactionStore>(
               OR $3 IN ('unknown', 'transaction_ended_by_handler') OR $6 OR $7
               OR $3 IN ('rejected', 'resent') AND reason NOT IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
-        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key, replay_at IS NULL AND {holds_while_scheduled}",
+        WHERE id = $1 AND closed_at IS NULL AND replays = coalesce($9, replays)
+        RETURNING consumer, order_key, replay_at IS NULL AND {holds_while_scheduled}",
         JOB_STATE,
         HOLDS
     ))
@@ -164,6 +175,7 @@ async fn record_replay<DB: TransactionStore>(
     .bind(is_settled)
     .bind(is_new_cause)
     .bind(failed_build.map(|build| build.0))
+    .bind(revision)
     .fetch_optional(connection)
     .timed::<DB>("recording a failed replay")
     .await?;

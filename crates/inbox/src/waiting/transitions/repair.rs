@@ -36,7 +36,7 @@ pub(crate) async fn replace_payload<DB: TransactionStore>(
     .await?;
     let mark = Message::builder().header(CORRECTED, "true").build().headers();
     let mark = if letter.is_corrected() { &[][..] } else { mark.as_encoded() };
-    // `replays` is part of the lease token, so a worker that has read the old payload cannot run it.
+    // `replays` is the row's revision, so a worker that has read the old payload can neither apply nor fail it.
     sql("UPDATE handstamp.dead_letters SET payload = $2, headers = $3, replays = replays + 1 WHERE id = $1")
         .persistent(false)
         .bind(letter.id)
