@@ -33,7 +33,7 @@ pub(crate) use self::doubt::{doubt_of_new_row, jobs_in_doubt};
 pub use self::doubt::{doubt_of_row, rows_calling, rows_in_doubt, without_doubt};
 pub(crate) use self::open::confirm;
 pub use self::open::{AbandonedCall, abandoned};
-pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
+pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, rename_calls, with_calls};
 pub use self::verdict::Verdict;
 pub(crate) use self::verdict::{objection, settle};
 use crate::db::{Timed as _, acquire, sql};

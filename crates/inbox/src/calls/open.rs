@@ -108,3 +108,30 @@ pub(crate) async fn drop_calls<DB: TransactionStore>(
     .await
     .map(drop)
 }
+
+/// Lets the messages of a renamed consumer find the calls that outlived their dropped rows. Each call keeps the key that the
+/// provider has seen.
+pub(crate) async fn rename_calls<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    name: &str,
+) -> Result<(), Failure> {
+    let step = "renaming external calls";
+    let calls: Vec<(Vec<u8>, String)> =
+        sql("SELECT effect, idempotency_key FROM handstamp.leases WHERE consumer = $1 AND (open_calls > 0 OR confirmed)")
+            .bind(consumer.0)
+            .fetch_all(connection)
+            .timed::<DB>(step)
+            .await?;
+    for (old, idempotency_key) in calls {
+        // A key that was too long for the provider is known only by its hash.
+        let Some((_, key)) = split_prefix(&idempotency_key).1.split_once(':') else { continue };
+        sql("UPDATE handstamp.leases SET effect = $2 WHERE effect = $1 AND NOT EXISTS (SELECT 1 FROM handstamp.leases WHERE effect = $2)")
+            .bind(old)
+            .bind(effect(&format!("{name}:{key}")).to_vec())
+            .execute(connection)
+            .timed::<DB>(step)
+            .await?;
+    }
+    Ok(())
+}

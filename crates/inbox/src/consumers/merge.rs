@@ -5,6 +5,7 @@ use sqlx::Pool;
 
 use super::progress::moves::begin_long;
 use super::{Edit, apply_edit, forget_stopped_workers, queues};
+use crate::calls;
 use crate::db::{Consumer, Timed as _, audit, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::layout::{self, InboxLayout};
@@ -42,6 +43,8 @@ pub async fn merge<DB: TransactionStore>(
         let text = format!("`{}` cannot be merged into `{}`: {obstacle}", old.name, new.name);
         return Err(Failure::new(FailureKind::Configuration, text));
     }
+    // The calls that an operator has resolved still guard their event keys.
+    calls::rename_calls::<DB>(connection, old.id, &new.name).await?;
     let mut run = async |statement| {
         sql(statement).bind(old.id.0).bind(new.id.0).execute(connection).timed_by(HOUSEKEEPING, STEP).await
     };
@@ -57,7 +60,6 @@ pub async fn merge<DB: TransactionStore>(
         INSERT INTO handstamp.blocked (consumer, order_key)
         SELECT $2, order_key FROM handstamp.blocked WHERE consumer = $1 ON CONFLICT DO NOTHING")
     .await?;
-    // The calls that an operator has resolved still guard their ids against a resubmission.
     run("UPDATE handstamp.leases SET consumer = $2 WHERE consumer = $1").await?;
     run("DELETE FROM handstamp.results WHERE consumer = $1 AND consumer <> $2").await?;
     run("DELETE FROM handstamp.inbox WHERE consumer = $1 AND consumer <> $2").await?;

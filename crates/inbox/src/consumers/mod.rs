@@ -246,6 +246,7 @@ async fn edit<DB: TransactionStore>(pool: &Pool<DB>, name: &str, change: Edit<'_
             audit::record::<DB>(connection, "consumers accept-key", Some(name), &details).await?;
         }
         Edit::Name(new) => {
+            calls::rename_calls::<DB>(connection, consumer.id, new).await?;
             audit::record::<DB>(connection, "consumers rename", Some(new), &json!({ "from": name })).await?;
         }
         Edit::Owner => forget_stopped_workers::<DB>(connection, consumer.id).await?,

@@ -2,15 +2,15 @@
 
 use std::sync::{Arc, Mutex};
 
-use handstamp::testing::run_with_retries;
+use handstamp::testing::{register, run_with_retries};
 use handstamp::{
     BoxError, Effects, Job, JobCancellation, JobFailure, JobRef, JobState, Json, Outbox, State, Worker,
     confirm_call, idempotent, not_sent, reject,
 };
 use handstamp_inbox::calls::Verdict;
 use handstamp_inbox::dead_letters::{Selection, replays};
-use handstamp_inbox::jobs;
 use handstamp_inbox::waiting::transitions::retry_later;
+use handstamp_inbox::{consumers, jobs};
 use sqlx::{PgConnection, Postgres};
 
 use super::both::handlers::record;
@@ -195,4 +195,43 @@ async fn each_database_has_its_own_keys_and_a_confirmation_needs_its_commit() {
     assert!(confirm_call(&mut transaction, &keys[0]).await.unwrap());
     transaction.rollback().await.unwrap();
     assert_eq!(number(&banks[0].database, "SELECT count(*) FROM {leases} WHERE confirmed").await, 0);
+}
+
+macro_rules! orders {
+    ($($name:ident = $consumer:literal;)*) => {$(
+        #[idempotent(consumer = $consumer, key = json("/order"), effect = lease("30 seconds"), on_unknown = park)]
+        async fn $name(State(provider): State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
+            tokio::task::yield_now().await;
+            transfer("timeout", &provider, fx)
+        }
+    )*};
+}
+
+orders! { old_name = "old"; new_name = "new"; }
+
+#[tokio::test]
+async fn a_dropped_call_is_not_repeated_under_a_new_name() {
+    for (is_merged, verdict) in [(true, Some(Verdict::Acted)), (false, Some(Verdict::Acted)), (false, None)] {
+        let bank = Bank { database: new_database().await, provider: Provider::default(), consumer: "old" };
+        let (pool, order) = (&bank.database.pool, serde_json::json!({ "order": 7 }));
+        let worker = || Worker::builder(pool.clone()).state(bank.provider.clone());
+        register::<old_name>(pool).await.unwrap();
+        bank.submit(Job::untyped("old", &order)).await;
+        run_with_retries(&worker().consume_enqueued::<old_name>()).expect_parked(1).await.unwrap();
+        bank.drop(verdict).await.unwrap();
+
+        if is_merged {
+            register::<new_name>(pool).await.unwrap();
+            let all = consumers::list(pool).await.unwrap();
+            let named = ["old", "new"].map(|name| all.iter().find(|consumer| consumer.name == name).unwrap());
+            consumers::merge::merge(pool, named, true).await.unwrap();
+        } else {
+            consumers::rename(pool, "old", "new").await.unwrap();
+            register::<new_name>(pool).await.unwrap();
+        }
+        bank.submit(Job::untyped("new", &order)).await;
+        let worker = worker().consume_enqueued::<new_name>();
+        run_with_retries(&worker).expect_parked(verdict.is_none().into()).await.unwrap();
+        assert_eq!(bank.provider.0.lock().unwrap().len(), 1, "{is_merged}, {verdict:?}");
+    }
 }
