@@ -71,6 +71,33 @@ async fn until_idle(pool: &PgPool, records: i64) {
 }
 
 #[tokio::test]
+async fn an_event_that_waits_for_its_second_run_does_not_stop_its_partition() {
+    let (database, topic, group) = (migrated().await, TestTopic::create(2).await, unique("group"));
+    let (pool, cli) = (database.pool(), CliRunner::on(&database.url()).and_kafka());
+    execute(pool, "CREATE TABLE paid (id serial, n int4)").await;
+    let start = || {
+        let builder = Worker::builder(pool.clone()).kafka(kafka()).group_prefix(&*group).state(IsFixed(true));
+        Running::start(builder.consume::<pay>(topic.name()))
+    };
+    let unreadable =
+        Record::new("?").header("event_id", "bad").header("type", "paid").key("even").partition(0);
+    topic.produce_all([event("paid", 0), unreadable]).await;
+    let worker = start();
+    until_idle(pool, 2).await;
+    let named = ["bug", "--event-key=p0", "--yes"];
+    until("the worker has reported", async || reapply(&cli, "payments", &topic, &[&named]).await.code == 0)
+        .await;
+    worker.stop().await.unwrap();
+
+    let worker = start();
+    topic.produce(event("paid", 2).key("another")).await;
+    until("the other account is paid", async || paid(pool).await == [0, 2]).await;
+    cli.run(["dlq", "drop", "1", "--yes"]).await.done();
+    until("the event has run again", async || paid(pool).await == [0, 2, 0]).await;
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
 async fn swallowed_events_run_once_more_in_their_keys_order() {
     let (database, topic, group) = (migrated().await, TestTopic::create(2).await, unique("group"));
     let (pool, cli) = (database.pool(), CliRunner::on(&database.url()).and_kafka());

@@ -48,7 +48,7 @@ pub async fn require_no_early<DB: TransactionStore>(
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Returns the partitions of a topic that have stored messages waiting.
+/// Returns the partitions of a topic that have stored messages waiting. Those that run a second time have no place to keep.
 pub async fn stored_partitions<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
@@ -57,7 +57,7 @@ pub async fn stored_partitions<DB: TransactionStore>(
     sql("
         SELECT DISTINCT partition FROM handstamp.dead_letters
         WHERE consumer = $1 AND topic = $2 AND reason = 'stored' AND replay_at IS NOT NULL
-          AND closed_at IS NULL")
+          AND closed_at IS NULL AND overtaken = 0")
     .bind(id.0)
     .bind(topic)
     .fetch_all(&mut *acquire(pool).await?)
