@@ -112,6 +112,34 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn a_merge_leaves_a_replaced_timer_behind_even_if_one_of_the_two_has_fired() {
+        let (fixture, runs) = (Fixture::<Db>::new().await, Runs::default());
+        register::<expire>(&fixture.pool).await.unwrap();
+        register::<renamed>(&fixture.pool).await.unwrap();
+        for (consumer, name, delay) in [
+            ("timeouts", "extended", Duration::ZERO),
+            ("timeouts", "kept", Duration::ZERO),
+            ("timeouts", "shortened", HOUR),
+            ("deadlines", "extended", HOUR),
+            ("deadlines", "shortened", Duration::ZERO),
+        ] {
+            let job = Job::untyped(consumer, &()).id(format!("{consumer} {name}"));
+            schedule(&fixture, Timer::after(delay, job).name(name)).await;
+        }
+        until("three timers have fired", async || {
+            handstamp_inbox::timers::fire(&fixture.pool, 0).await.unwrap();
+            fixture.cli.json(["jobs", "list", "--json"]).await.as_array().map(Vec::len) == Some(3)
+        })
+        .await;
+
+        let merged = fixture.cli.run(["consumers", "merge", "timeouts", "deadlines", "--yes"]).await;
+        assert_has(merged.done(), "2 job(s) or timer(s) stay");
+        run_pending(&Worker::builder(fixture.pool.clone()).state(Arc::clone(&runs)).consume_enqueued::<renamed>()).await.unwrap();
+        runs.lock().unwrap().sort();
+        assert_eq!(*runs.lock().unwrap(), ["deadlines shortened", "timeouts kept"]);
+    }
+
+    #[tokio::test]
     async fn a_renamed_job_handler_gets_its_jobs_timers_and_keys_back() {
         let (fixture, runs) = (Fixture::<Db>::new().await, Runs::default());
         let cli = &fixture.cli;

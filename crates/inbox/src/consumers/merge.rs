@@ -6,13 +6,23 @@ use sqlx::Pool;
 use super::progress::moves::begin_long;
 use super::{Edit, apply_edit, forget_stopped_workers, queues};
 use crate::calls;
-use crate::db::{Consumer, Timed as _, audit, sql};
+use crate::db::{Consumer, Fragments, Timed as _, audit, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::layout::{self, InboxLayout};
+use crate::timers::schedules::IS_PERIOD;
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
 use crate::waiting::transitions;
 
 const STEP: &str = "merging the consumers";
+
+/// The names of a consumer's timers, and of the unfinished jobs that its timers have become.
+const NAMES: Fragments = &[(
+    "names consumer",
+    "SELECT name FROM handstamp.timers WHERE consumer = {consumer} AND name IS NOT NULL
+     UNION ALL
+     SELECT timer_name FROM handstamp.dead_letters
+     WHERE consumer = {consumer} AND timer_name IS NOT NULL AND closed_at IS NULL AND replay_at IS NOT NULL AND NOT {is_period}",
+)];
 
 /// What [`merge`] moves.
 #[derive(Clone, Copy, Debug)]
@@ -65,11 +75,28 @@ pub async fn merge<DB: TransactionStore>(
     run("DELETE FROM handstamp.inbox WHERE consumer = $1 AND consumer <> $2").await?;
     // The next sweep must not report the older keys as a fault.
     run("UPDATE handstamp.sweeps SET oldest = NULL WHERE consumer IN ($1, $2)").await?;
-    let timers = run("
-        UPDATE handstamp.timers AS t SET consumer = $2
-        WHERE consumer = $1 AND NOT EXISTS (SELECT 1 FROM handstamp.timers other WHERE other.consumer = $2 AND other.name = t.name)")
+    // A name that both have stands for one piece of work, which the new consumer has set last.
+    let shared: Vec<String> = sql(expand!(
+        "SELECT name FROM ({names $1}) AS old INTERSECT SELECT name FROM ({names $2}) AS new",
+        NAMES,
+        &[IS_PERIOD]
+    ))
+    .bind(old.id.0)
+    .bind(new.id.0)
+    .fetch_all(connection)
+    .timed_by(HOUSEKEEPING, STEP)
     .await?;
-    let rows = transitions::move_rows::<DB>(connection, old.id, new.id).timed_by(HOUSEKEEPING, STEP).await?;
+    let timers =
+        sql("UPDATE handstamp.timers SET consumer = $2 WHERE consumer = $1 AND (name {in $3}) IS NOT TRUE")
+            .bind(old.id.0)
+            .bind(new.id.0)
+            .bind_list(&shared)
+            .execute(connection)
+            .timed_by(HOUSEKEEPING, STEP)
+            .await?;
+    let rows = transitions::move_rows::<DB>(connection, old.id, new.id, &shared)
+        .timed_by(HOUSEKEEPING, STEP)
+        .await?;
     let left: i64 = sql("
         SELECT (SELECT count(*) FROM handstamp.dead_letters WHERE consumer = $1 AND closed_at IS NULL)
              + (SELECT count(*) FROM handstamp.timers WHERE consumer = $1)")

@@ -33,7 +33,7 @@ const UNFINISHED: &str = "
       AND replay_at IS NOT NULL AND {is_period}";
 /// Whether a job's second header is [`Period::DUE`], where [`with_period`] puts it. The index `dead_letters_series` and the
 /// routine `withdraw_timer_jobs` have copies.
-pub(super) const IS_PERIOD: (&str, &str) =
+pub(crate) const IS_PERIOD: (&str, &str) =
     ("is_period", "substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565}");
 const IS_IDLE: &str = "({unfinished} LIMIT 1) IS NULL";
 pub(super) const ON_POSTGRES: Fragments = &[

@@ -2,8 +2,9 @@
 
 use uuid::Uuid;
 
-use crate::db::{ConsumerId, Timed as _, sql};
+use crate::db::{ConsumerId, Timed as _, expand, sql};
 use crate::failure::Failure;
+use crate::timers::schedules::IS_PERIOD;
 use crate::transaction::TransactionStore;
 use crate::waiting::{CORRECTED, WaitingRow};
 use handstamp_core::message::Message;
@@ -62,24 +63,27 @@ pub(crate) async fn mark_overtaken<DB: TransactionStore>(
         .map(drop)
 }
 
-/// Moves a consumer's rows to another, except those of the ids that the other has too. Returns how many were moved.
+/// Moves a consumer's rows to another, except those of the ids that the other has too, and the open jobs of the timers in
+/// `replaced`. Returns how many were moved.
 pub(crate) async fn move_rows<DB: TransactionStore>(
     connection: &mut DB::Connection,
     from: ConsumerId,
     to: ConsumerId,
+    replaced: &[String],
 ) -> sqlx::Result<u64> {
     // A running worker has cached a lowest id, below which it looks only for rows that have gained their order keys.
-    sql("
+    sql(expand!("
         UPDATE handstamp.dead_letters AS d SET consumer = $2, gained_order_key = order_key IS NOT NULL
-        WHERE consumer = $1
+        WHERE consumer = $1 AND (timer_name {in $3} AND closed_at IS NULL AND NOT {is_period}) IS NOT TRUE
           AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters other
                           WHERE other.consumer = $2 AND other.source = 'apply' AND length(other.event_key) > 0
                             AND other.event_key = d.event_key)
           AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters other
                           WHERE other.consumer = $2 AND other.source = d.source AND other.payload_digest = d.payload_digest
-                            AND other.\"offset\" IS NULL)")
+                            AND other.\"offset\" IS NULL)", &[IS_PERIOD]))
     .bind(from.0)
     .bind(to.0)
+    .bind_list(replaced)
     .execute(connection)
     .await
 }
