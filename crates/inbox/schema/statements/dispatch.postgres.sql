@@ -297,6 +297,7 @@ WITH due AS (
         AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
     WHEN d.taken > 0 AND d.replay_at > statement_timestamp() THEN 'running'
     WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+    WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > now() + make_interval(secs => -604800) THEN 'retrying'
     WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
     WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
     FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (:ids) AND (d.replay_at <= now() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
@@ -337,6 +338,7 @@ CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > statement_timestamp() THEN 'running'
 WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > now() + make_interval(secs => -604800) THEN 'retrying'
 WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
 WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (ARRAY(SELECT id FROM (
@@ -366,6 +368,7 @@ CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > statement_timestamp() THEN 'running'
 WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > now() + make_interval(secs => -604800) THEN 'retrying'
 WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
 WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (ARRAY(SELECT id FROM (

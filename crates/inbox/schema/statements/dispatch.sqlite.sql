@@ -333,6 +333,7 @@ CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
 WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > unixepoch() + -604800 THEN 'retrying'
 WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
 WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT value FROM json_each(:ids)) AND (d.replay_at <= unixepoch() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
@@ -374,6 +375,7 @@ CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
 WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > unixepoch() + -604800 THEN 'retrying'
 WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
 WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
@@ -406,6 +408,7 @@ CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
 WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.failed_build IS NOT NULL AND d.failure_job IS NULL AND d.parked_at > unixepoch() + -604800 THEN 'retrying'
 WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
 WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
