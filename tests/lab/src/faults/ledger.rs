@@ -47,7 +47,7 @@ pub struct Event {
 pub enum Fate {
     /// Applied, even if its handler fails at first.
     Applied(HandlerFault),
-    /// A dead letter for each of its records, and no effect.
+    /// A dead letter for each of its records, and no effect. After a rejection, the worker skips the copies instead.
     Parked(HandlerFault),
     /// Like `Parked`, because its records are unreadable.
     Unreadable(Defect),
@@ -195,6 +195,10 @@ impl Event {
 impl Fate {
     /// What becomes of a tombstone under default options.
     pub const PARKED_TOMBSTONE: Self = Self::Unreadable(Defect::PayloadMissing);
+
+    pub fn is_rejected(self) -> bool {
+        self == Self::Parked(HandlerFault::Rejected)
+    }
 
     pub fn is_tombstone(self) -> bool {
         matches!(self, Self::Skipped | Self::PARKED_TOMBSTONE)

@@ -143,6 +143,11 @@ impl DatabaseState {
         for letter in &self.letters {
             *letters.entry(*letter).or_default() += 1;
         }
+        let parked: BTreeSet<_> = self
+            .letters
+            .iter()
+            .filter_map(|&(partition, offset)| state.number_at(partition, offset))
+            .collect();
         let mut missing = BTreeSet::new();
         let mut listed: BTreeMap<i64, u64> = BTreeMap::new();
         for (partition, log) in (0..).zip(&state.logs) {
@@ -163,7 +168,7 @@ impl DatabaseState {
                     *listed.entry(event).or_default() += dead;
                 }
                 let lost = to_apply && !is_applied && missing.insert(event);
-                let unparked = to_park && dead == 0;
+                let unparked = to_park && dead == 0 && !(fate.is_rejected() && parked.contains(number));
                 let wrongly_dead = !is_parked && dead > u64::from(to_park);
                 // A resent event's dead letter is closed shortly after the event is applied.
                 let both = !is_parked && !given_up && dead > 0 && is_applied;
@@ -277,6 +282,14 @@ mod tests {
     fn a_poison_record_without_a_dead_letter_is_missing() {
         let verdict = judged(|database_state| database_state.letters.clear());
         assert_eq!(verdict, Verdict { unparked: 1, ..Verdict::default() });
+    }
+
+    #[test]
+    fn only_the_copy_of_a_rejected_record_needs_no_dead_letter() {
+        let mut state = LedgerState { logs: vec![vec![0, 1, 2, 1]], ..state() };
+        assert_eq!(judged_by(&state, |_| {}), Verdict::default());
+        state.events[1].fate = Fate::Parked(HandlerFault::Crashes);
+        assert_eq!(judged_by(&state, |_| {}), Verdict { unparked: 1, ..Verdict::default() });
     }
 
     #[test]

@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,7 +188,7 @@ impl Watching {
         }
         let connection = self.connection.as_mut().context("it was made")?;
         let columns = |column: fn(&(i32, i64, i64)) -> i64| asked.iter().map(column).collect::<Vec<_>>();
-        let open = sqlx::query_as(
+        let mut open: Vec<(i32, i64)> = sqlx::query_as(
             r#"SELECT asked.partition::int4, asked.position
                FROM unnest($1::int8[], $2::int8[], $3::int8[]) AS asked (partition, position, event)
                WHERE NOT EXISTS (SELECT FROM effects e WHERE e.event = asked.event)
@@ -197,8 +198,19 @@ impl Watching {
         .bind(columns(|asked| i64::from(asked.0)))
         .bind(columns(|asked| asked.1))
         .bind(columns(|asked| asked.2))
-        .fetch_all(connection)
+        .fetch_all(&mut *connection)
         .await?;
+        if !open.is_empty() {
+            // The dead letter of a rejected event also stands for its copies.
+            let rejected = sqlx::query_as(
+                r#"SELECT partition, "offset" FROM handstamp.dead_letters WHERE reason = 'rejected'"#,
+            );
+            let (rejected, state): (Vec<(i32, i64)>, _) =
+                (rejected.fetch_all(connection).await?, self.subject.ledger.snapshot());
+            let number = |&(partition, offset): &(i32, i64)| state.number_at(partition, offset);
+            let rejected: BTreeSet<_> = rejected.iter().filter_map(number).collect();
+            open.retain(|place| number(place).is_none_or(|number| !rejected.contains(&number)));
+        }
         Ok(open)
     }
 
