@@ -100,6 +100,18 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn the_state_tells_whether_a_deploy_can_run_a_dead_letter() {
+        let (fixture, worker, _) = held_account().await;
+        worker.stop().await.unwrap();
+        for awaits_deploy in [true, false] {
+            let list = fixture.cli.run(["dlq", "list"]).await;
+            assert_eq!(list.done().contains("needs you or a deploy"), awaits_deploy, "{}", list.done());
+            assert_eq!(fixture.cli.json(["dlq", "show", "1", "--json"]).await["awaits_deploy"], awaits_deploy);
+            fixture.cli.run(["dlq", "cancel", "1"]).await.done();
+        }
+    }
+
+    #[tokio::test]
     async fn a_bulk_drop_leaves_the_messages_that_only_wait() {
         let (fixture, worker, streets) = held_account().await;
         let console = ConsoleServer::start(&fixture.url, &[]).await;

@@ -197,9 +197,8 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
     let held = counts
         .worst_blocker
         .map(|_| format!(". `handstamp dlq held {consumer}` lists the held message keys"));
-    let holder = counts
-        .holder
-        .map(|id| format!("; dead letter {id} holds its key until a deploy or an operator releases it"));
+    let holder =
+        counts.holder.map(|id| format!("; dead letter {id} holds its key, and has no retry scheduled"));
     let finding = if holder.is_some() { Finding::danger } else { Finding::warning };
     (!reasons.is_empty()).then(|| {
         finding(

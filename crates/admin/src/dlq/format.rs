@@ -66,6 +66,7 @@ pub(crate) fn document(letter: &WaitingRow, states: &LetterStates) -> Value {
         "replay_at": letter.replay_at.map(utc),
         "retry_at": letter.retry_at().map(utc),
         "needs_operator": states.needs_operator(letter),
+        "awaits_deploy": states.awaits_deploy(letter),
         "may_have_acted": states.may_have_acted(letter),
         "blocks": states.blocking(letter).blocks,
         "blocked_by": states.blocking(letter).blocked_by,

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
+use std::time::Duration;
 
 use maud::{Html, Output, ToHtml, html};
 use sqlx::Pool;
 
 use crate::amounts::count;
 use crate::utc::{RelativeTime, now, utc};
+use handstamp_flow::MAX_RELEASE_AGE;
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::calls;
@@ -172,6 +174,16 @@ impl LetterStates {
         letter.needs_operator() || (letter.replay_at.is_none() && self.endless_wait(letter).is_some())
     }
 
+    /// Returns whether another build may run a dead letter before an operator does.
+    pub(crate) fn awaits_deploy(&self, letter: &WaitingRow) -> bool {
+        let age = Duration::from_secs(self.now.saturating_sub(letter.parked_at).try_into().unwrap_or(0));
+        letter.awaits_deploy
+            && letter.state == WaitingState::Dead
+            && letter.failure_job.is_none()
+            && letter.overtaken == 0
+            && age < Duration::from(MAX_RELEASE_AGE)
+    }
+
     /// Returns a dead letter's state for display.
     pub(crate) fn describe(&self, letter: &WaitingRow) -> StateText {
         let (text, at) = match (self.endless_wait(letter), letter.closed_at, letter.retry_at()) {
@@ -185,6 +197,7 @@ impl LetterStates {
             }
             (.., Some(at)) => ("will be retried".to_owned(), Some(at)),
             _ if letter.replay_at.is_some() => ("to be replayed".to_owned(), None),
+            _ if self.awaits_deploy(letter) => ("needs you or a deploy".to_owned(), None),
             _ if letter.needs_operator() => ("needs you".to_owned(), None),
             _ if self.blocking(letter).blocked_by.is_some() => ("waiting".to_owned(), None),
             _ => ("waits for an earlier message".to_owned(), None),

@@ -531,7 +531,7 @@ impl fmt::Display for Warning {
             ),
             Self::HeldKey { consumer, letter } => write!(
                 f,
-                "a key of consumer {consumer} is held until a deploy or an operator releases it; see `handstamp dlq show {letter}`"
+                "a key of consumer {consumer} is held by a dead letter that has no retry scheduled; see `handstamp dlq show {letter}`"
             ),
             Self::UnmatchedPattern { pattern, .. } => {
                 write!(f, "no topic matches `{pattern}`; watching for new topics")
