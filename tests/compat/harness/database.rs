@@ -110,6 +110,15 @@ impl Database {
         }
         let micros = (seconds * 1_000_000).to_string();
         database.shift(release, &[(V0_1_4, "rate_limits", &["last_micros"])], &micros).await;
+        if release >= Release::V0_3_0 {
+            // The permits of tenants.
+            let permits = "consumer IN (SELECT id FROM handstamp.consumers WHERE name = 'texts')";
+            database
+                .execute(&format!(
+                    "UPDATE handstamp.versions SET version = version + {micros} WHERE {permits}"
+                ))
+                .await;
+        }
         let seconds = seconds.to_string();
         database.shift(release, SECONDS_COLUMNS, &seconds).await;
         if dialect == Dialect::Postgres {
@@ -244,6 +253,13 @@ impl Database {
             Ok(())
         })
         .await;
+    }
+
+    /// Waits until a running worker has described a consumer's handler, which `reapply` needs.
+    pub async fn wait_for_report(&self, consumer: &str) {
+        let reports = "handstamp.heartbeats h JOIN handstamp.consumers c ON c.id = h.consumer";
+        let report = format!("{reports} WHERE c.name = '{consumer}' AND status LIKE '%has_outputs%' LIMIT 1");
+        self.wait_for_count(&format!("(SELECT 1 FROM {report}) AS first"), 1).await;
     }
 
     /// Returns the idempotency keys with this prefix that `build` applied, in order, and without a call's `db=…:`.

@@ -111,7 +111,11 @@ pub fn keyless() -> Value {
 
 /// A message whose handler submits a job and sets timers, which inherit its tenant.
 pub fn plan(id: &str) -> Value {
-    json!({ "headers": { "event_id": id, "tenant": "north" }, "payload": "{}" })
+    of_tenant("north", id)
+}
+
+pub fn of_tenant(tenant: &str, id: &str) -> Value {
+    json!({ "headers": { "event_id": id, "tenant": tenant }, "payload": "{}" })
 }
 
 /// A queue's message that is parked.

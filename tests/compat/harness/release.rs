@@ -23,6 +23,8 @@ pub enum Release {
     V0_1_7,
     /// Schema 74. Every dead letter can hold its key, and a job's id is not reused.
     V0_2_0,
+    /// Schema 89. Adds tenants, repairs, final answers, slowdowns and the build that parked a message.
+    V0_3_0,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -62,6 +64,10 @@ macro_rules! release_tests {
     };
     (since V0_2_0: $($call:tt)*) => {
         release_tests!(v0_2_0 = V0_2_0: $($call)*);
+        release_tests!(since V0_3_0: $($call)*);
+    };
+    (since V0_3_0: $($call:tt)*) => {
+        release_tests!(v0_3_0 = V0_3_0: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -72,7 +78,7 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::V0_1_0,
         Self::V0_1_1,
         Self::V0_1_2,
@@ -82,6 +88,7 @@ impl Release {
         Self::V0_1_6,
         Self::V0_1_7,
         Self::V0_2_0,
+        Self::V0_3_0,
     ];
 
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];

@@ -1,4 +1,4 @@
-//! Leaves a held key for each reason, an automatic pause, and jobs that wait behind others or share an id.
+//! Leaves a held key for each reason, a slowdown, and jobs that wait behind others or share an id.
 
 use std::time::Duration;
 
@@ -128,7 +128,7 @@ pub async fn leave_waiting_jobs(database: &Database) {
         (format!("{} AND reason = 'failed'", Database::open_rows("backups")), 1),
         (Database::open_rows("apologies"), 1),
         (format!("{} AND replay_at > parked_at + {}", Database::open_rows("errands"), database.hour()), 1),
-        ("handstamp.consumers WHERE name = 'tolls' AND paused IS NOT NULL".to_owned(), 1),
+        ("handstamp.consumers WHERE name = 'tolls' AND slowed_build IS NOT NULL".to_owned(), 1),
     ] {
         database.wait_for_count(&rows, count).await;
     }

@@ -1,10 +1,11 @@
-//! Writes a release's fixtures with its binaries. Run it with `record-release`.
+//! Writes this version's fixtures. Run it with `record-release`.
 
 mod faults;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod history;
 mod holds;
+mod tenants;
 
 use std::time::Duration;
 
@@ -32,12 +33,10 @@ async fn sqlite() {
 
 async fn record(dialect: Dialect) {
     let version = run(Released.cli("--version")).await;
-    assert_eq!(
-        version,
-        format!("handstamp {}", Release::LATEST.version()),
-        "name its commit in `build-release`"
-    );
+    assert_eq!(version, format!("handstamp {}", Release::LATEST.version()), "add this version to `Release`");
     let database = &Database::new(dialect).await;
+    tenants::repair_sales(database).await;
+    tenants::leave_stocktakes(database).await;
     faults::park_records(database).await;
     history::switch(database).await;
     history::change_consumers(database).await;
@@ -69,6 +68,7 @@ async fn record(dialect: Dialect) {
     if dialect == Dialect::Postgres {
         interrupt_calls(database).await;
         take_permit(database).await;
+        tenants::take_permit(database).await;
     }
     hide_local_names(database).await;
     database.save_as_fixture(Release::LATEST).await;

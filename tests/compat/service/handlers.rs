@@ -86,6 +86,7 @@ macro_rules! shared_handlers {
         crate::faults::fault_handlers!($db);
         crate::switches::switch_handlers!($db);
         crate::holds::hold_handlers!($db);
+        crate::tenants::tenant_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retry_for = off, breaker = off, retention = "30 days", on_late = apply)]
@@ -132,6 +133,7 @@ macro_rules! shared_handlers {
                         "accounts" => Box::pin(apply::<accounts>(pool, &message)).await?,
                         "cards" => Box::pin(apply::<cards>(pool, &message)).await?,
                         "copies" => Box::pin(apply::<copies>(pool, &message)).await?,
+                        "sales" => Box::pin(apply::<sales>(pool, &message)).await?,
                         _ => apply_other(pool, consumer, &message).await?,
                     };
                     println!("{}", disposition.as_str());
@@ -174,6 +176,9 @@ macro_rules! shared_handlers {
                 ["hold-worker", topic] => Box::pin(crate::serve(pool, hold_worker(pool, topic)?, webhook)).await?,
                 ["errand-worker"] => Box::pin(crate::serve(pool, errand_worker(pool), webhook)).await?,
                 ["errand", ref arguments @ ..] => errand(pool, arguments).await?,
+                ["sale-worker", topic] => Box::pin(crate::serve(pool, sale_worker(pool, topic)?, webhook)).await?,
+                ["stocktake-worker"] => Box::pin(crate::serve(pool, stocktake_worker(pool), webhook)).await?,
+                ["stocktakes", ids] => submit_stocktakes(pool, ids).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

@@ -24,6 +24,9 @@
 //! compat-service hold-worker TOPIC        holds keys, with the default order and with `order = key`
 //! compat-service errand-worker            runs the jobs that wait behind others, share an id or reach the park limit
 //! compat-service errand COMMAND CONSUMER ID TEXT [KEY]  `submit` or `delay` such a job
+//! compat-service sale-worker TOPIC        consumes the events of tenants
+//! compat-service stocktake-worker         runs the jobs of tenants
+//! compat-service stocktakes IDS           submits such a job for each word, whose tenant is the part before `-`
 //! ```
 //!
 //! On PostgreSQL only:
@@ -57,6 +60,7 @@ mod sqlite;
 mod stream;
 mod submit;
 mod switches;
+mod tenants;
 mod wires;
 
 use std::env;

@@ -30,6 +30,13 @@ async fn mails(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), Bo
     Ok(())
 }
 
+#[idempotent(consumer = "texts", key = header("event_id"), effect = lease("10 seconds"), on_unknown = retry,
+    tenant = header("tenant"), per_tenant(rate_limit = "1 per hour"))]
+async fn texts(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), BoxError> {
+    call_provider(&event, effects).await;
+    Ok(())
+}
+
 /// Simulates an external call. In an outage the process exits during the call and leaves its lease behind.
 async fn call_provider(event: &Event, effects: &mut Effects) {
     tokio::task::yield_now().await;
@@ -54,6 +61,7 @@ async fn apply_other(
         "charges" => Box::pin(apply::<charges>(pool, message)).await?,
         "refunds" => Box::pin(apply::<refunds>(pool, message)).await?,
         "mails" => Box::pin(apply::<mails>(pool, message)).await?,
+        "texts" => Box::pin(apply::<texts>(pool, message)).await?,
         _ => apply_recording(pool, consumer, message).await?,
     })
 }

@@ -1,4 +1,4 @@
-//! The current build keeps the keys that a release held, its automatic pause, and its jobs that wait or share an id.
+//! The current build keeps the keys that a release held, its pause or slowdown, and its jobs that wait or share an id.
 
 use handstamp_tests::TestTopic;
 
@@ -10,7 +10,7 @@ use crate::harness::release::Release;
 on_both_databases! { since V0_2_0:
     keys_stay_held_until_their_dead_letter_closes,
     jobs_wait_behind_postponed_and_failed_ones,
-    automatic_pause_lasts_until_resumed,
+    an_upgrade_ends_a_slowdown_but_no_pause,
     an_id_with_several_rows_applies_once,
     failed_period_runs_once,
 }
@@ -22,7 +22,7 @@ per_release! { since V0_2_0:
 const BOTH: &[&str] = &["accounts", "cards"];
 const KEYED: &[&str] = &["cards"];
 
-/// Each message key, the reason of its first dead letter, and the consumers in which that holds the key.
+/// Each message key, the reason of its first dead letter, and the consumers in which that held the key in 0.2.
 const KEYS: [(&str, &str, &[&str]); 15] = [
     ("keyless", "key", KEYED),
     ("unreadable", "decode", BOTH),
@@ -41,6 +41,9 @@ const KEYS: [(&str, &str, &[&str]); 15] = [
     ("crashed", "crashed", BOTH),
 ];
 
+/// The keys that later releases do not hold.
+const FREED: [&str; 6] = ["keyless", "", "deleted-keyless", "colliding", "refused", "refused-resent"];
+
 /// Loads a fixture without the events for topics that no longer exist.
 async fn upgraded(release: Release, dialect: Dialect) -> Database {
     let database = Database::from_fixture(release, dialect).await;
@@ -55,25 +58,38 @@ fn effect(key: &str) -> String {
 async fn keys_stay_held_until_their_dead_letter_closes(release: Release, dialect: Dialect) {
     let (database, topic) = (upgraded(release, dialect).await, TestTopic::create(1).await);
     let worker = Server::start(Current.service(&database, &["hold-worker", topic.name()])).await;
+    let is_0_2 = release == Release::V0_2_0;
+    // A later release has recorded the build that crashed, so this one tries that message again.
+    let keys = Vec::from_iter(KEYS.into_iter().filter(|(key, ..)| is_0_2 || *key != "crashed"));
+    let retried: &[_] = if is_0_2 { &["retrying"] } else { &["retrying", "crashed"] };
     for &consumer in BOTH {
         // These have a scheduled retry, or a dead letter that was dropped.
-        for key in ["retrying", "retrying-dropped"] {
+        for key in retried.iter().chain(&["retrying-dropped"]) {
             database.wait_for_count(&effect(&format!("{consumer}:after-{key}")), 1).await;
         }
-        let mut retried = database.applied(Current, &format!("{consumer}:")).await;
-        retried.retain(|key| !key.ends_with("-dropped"));
-        assert_eq!(retried, ["retrying", "after-retrying"].map(|id| format!("{consumer}:{id}")));
+        database
+            .wait_for_count(&format!("{} AND replay_at IS NOT NULL", Database::open_rows(consumer)), 0)
+            .await;
+        let mut applied = database.applied(Current, &format!("{consumer}:")).await;
+        applied.retain(|key| !key.ends_with("-dropped"));
+        applied.sort_by_key(|key| key.ends_with("crashed"));
+        let expected =
+            retried.iter().flat_map(|id| [format!("{consumer}:{id}"), format!("{consumer}:after-{id}")]);
+        assert_eq!(applied, Vec::from_iter(expected));
 
-        // The release left the dropped message's resend waiting.
-        let resend = database.first_row_of_key(consumer, "retrying-dropped").await;
-        assert_eq!(Current.cli_json(&database, &format!("dlq show {resend}")).await["reason"], "resent");
+        if is_0_2 {
+            // It left the dropped message's resend waiting.
+            let resend = database.first_row_of_key(consumer, "retrying-dropped").await;
+            assert_eq!(Current.cli_json(&database, &format!("dlq show {resend}")).await["reason"], "resent");
+            Current.cli_json(&database, &format!("dlq drop --yes {resend}")).await;
+        }
         assert_eq!(database.count(&effect(&format!("{consumer}:retrying-dropped"))).await, 0);
-        Current.cli_json(&database, &format!("dlq drop --yes {resend}")).await;
 
-        for (key, reason, held_in) in KEYS {
+        for &(key, reason, held_in) in &keys {
             let successor = format!("{consumer}:after-{key}");
             let was_applied = database.applied(Released, &successor).await.contains(&successor);
-            assert_eq!(was_applied, !held_in.contains(&consumer), "{successor}");
+            let is_held = held_in.contains(&consumer) && (is_0_2 || !FREED.contains(&key));
+            assert_eq!(was_applied, !is_held, "{successor}");
             assert_eq!(database.count(&effect(&successor)).await, usize::from(was_applied), "{successor}");
 
             let letter = database.first_row_of_key(consumer, key).await;
@@ -142,14 +158,19 @@ async fn jobs_wait_behind_postponed_and_failed_ones(release: Release, dialect: D
     assert_eq!(database.applied(Current, "errands").await, expected);
 }
 
-async fn automatic_pause_lasts_until_resumed(release: Release, dialect: Dialect) {
+/// The park limit paused a consumer in 0.2, and slows it in later releases.
+async fn an_upgrade_ends_a_slowdown_but_no_pause(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
     let worker = errand_worker(&database).await;
     database.wait_for_count(&effect("errands:after-refused"), 1).await;
-    assert_eq!(database.count("handstamp.consumers WHERE name = 'tolls' AND paused IS NOT NULL").await, 1);
-    assert_eq!(database.applied(Current, "tolls").await, [""; 0]);
-
-    Current.cli_json(&database, "consumers resume tolls").await;
+    if release == Release::V0_2_0 {
+        assert_eq!(
+            database.count("handstamp.consumers WHERE name = 'tolls' AND paused IS NOT NULL").await,
+            1
+        );
+        assert_eq!(database.applied(Current, "tolls").await, [""; 0]);
+        Current.cli_json(&database, "consumers resume tolls").await;
+    }
     database.wait_for_count(&effect("tolls:paused"), 1).await;
     worker.stop().await;
     assert_eq!(database.applied(Current, "tolls").await, ["tolls:paused"]);

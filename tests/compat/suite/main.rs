@@ -40,3 +40,4 @@ mod plain_sql;
 mod queues;
 mod schedules;
 mod surface;
+mod tenants;

@@ -155,9 +155,7 @@ pub async fn json_keys() -> Surface {
     database.wait_for_count(&Database::open_rows("ledger"), 0).await;
     invoke("dlq replay", &format!("{failed} {blocked} --patience 60")).await;
     wait_until_consumed(&database, &input, 1).await;
-    let has_reported =
-        "(SELECT FROM handstamp.heartbeats WHERE status LIKE '%has_outputs%' LIMIT 1) AS first";
-    database.wait_for_count(has_reported, 1).await;
+    database.wait_for_report("orders").await;
     invoke("reapply", &format!("orders --topic {topic} --event-key done --reason test {brokers}")).await;
     worker.stop().await;
 
@@ -185,7 +183,6 @@ pub async fn json_keys() -> Surface {
     invoke("consumers release", "renamed").await;
     invoke("consumers start-over", "renamed").await;
     invoke("consumers admit", "newcomer").await;
-    database.execute("UPDATE handstamp.dead_letters SET tenant = 'acme'").await;
     invoke("tenants", "--limit 10").await;
     surface
 }
