@@ -6,7 +6,7 @@ use sqlx::Pool;
 
 use super::BatchRow;
 use super::leased::UNKNOWN_OUTCOME;
-use super::read::read_key;
+use super::read::prospect;
 use crate::api::{HandlerSpec, Store};
 use crate::calls;
 use crate::db::{ConsumerId, executable};
@@ -85,7 +85,7 @@ pub async fn record_failure<DB: Store>(
     let awaits_deploy = (is_new || is_retried)
         && !(row.began_as_job() && spec.on_dead.is_some())
         && (holds || (rule == HoldRule::Never && !row.is_period()))
-        && rule.awaits_deploy(prospect(spec, row, reason, false));
+        && rule.awaits_deploy(prospect(spec, &row.message(), reason, false));
     let failed_build = if awaits_deploy { Some(executable::current().await) } else { None };
     let is_new_cause = (awaits_deploy || row.awaits_deploy) && !row.has_reason(reason);
     // Doubt must be recorded, even if the payload has since been corrected.
@@ -135,7 +135,9 @@ fn holds(spec: &HandlerSpec, row: &WaitingRow, rule: HoldRule, reason: Reason, w
     // A job's failure job must run before the next job of its key, and then releases that.
     let awaits_failure_job = row.began_as_job() && spec.on_dead.is_some() && reason != Reason::Collision;
     // A final dead letter that 0.2 stored may hold its key.
-    let is_unchanged = row.has_reason(reason) && prospect(spec, row, reason, false) == Prospect::Hopeless;
+    let is_unchanged = row.has_reason(reason)
+        && !row.awaits_deploy
+        && prospect(spec, &row.message(), reason, false) == Prospect::Hopeless;
     let stays_in_doubt = reason == Reason::Rejected && row.has_reason(Reason::TransactionEnded);
     if awaits_failure_job || is_unchanged || stays_in_doubt {
         return true;
@@ -143,12 +145,5 @@ fn holds(spec: &HandlerSpec, row: &WaitingRow, rule: HoldRule, reason: Reason, w
     // Its retries begin only once it is first, so the waits behind several bad messages would add up.
     let parked_at = UNIX_EPOCH + Duration::from_secs(row.parked_at.unsigned_abs());
     let is_recent = spec.options.failures.retry_for > Some(parked_at.elapsed().unwrap_or_default().into());
-    rule.holds(prospect(spec, row, reason, will_retry && is_recent))
-}
-
-fn prospect(spec: &HandlerSpec, row: &WaitingRow, reason: Reason, has_retries: bool) -> Prospect {
-    // `mode = upsert` stores no event key.
-    let has_event_key =
-        row.event_key.is_some() || (reason == Reason::Tombstone && read_key(spec, &row.message()).is_ok());
-    reason.prospect(has_retries, has_event_key)
+    rule.holds(prospect(spec, &row.message(), reason, will_retry && is_recent))
 }

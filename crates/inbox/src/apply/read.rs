@@ -15,7 +15,7 @@ use handstamp_core::key::{Envelope, EventTime, FIRST_UUID_TIME, Key, Spelling, e
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
-use handstamp_flow::{Fingerprint, HoldRule, Intent};
+use handstamp_flow::{Fingerprint, HoldRule, Intent, Prospect};
 
 /// A message's key and handler arguments, or the reason to skip or park it.
 pub(super) struct DecodedMessage<'a> {
@@ -212,12 +212,7 @@ impl<'a> DecodedMessage<'a> {
                     "the message has no payload (a tombstone), {obstacle}; to apply deletes, take an `Option` and keep \
                      `key` and `when` off the payload, or to ignore them, set `on_tombstone = skip`"
                 );
-                // With an event key, another build can apply it, so it must keep its place in the order.
-                let keyed = match read_key(spec, self.message) {
-                    Ok(key) => self.with_key(spec, key, batch),
-                    Err(_) => self,
-                };
-                keyed.unreadable(batch, Reason::Tombstone, error)
+                self.unreadable(batch, Reason::Tombstone, error)
             }
         }
     }
@@ -232,7 +227,16 @@ impl<'a> DecodedMessage<'a> {
     }
 }
 
-pub(super) fn read_key(spec: &HandlerSpec, message: &Message) -> Result<Key, String> {
+/// Returns what can still become of a message that is parked for this reason.
+pub(super) fn prospect(spec: &HandlerSpec, message: &Message, reason: Reason, has_retries: bool) -> Prospect {
+    // A tombstone is parked without claiming its event key, which may be that of the event that it deletes.
+    let may_apply = reason == Reason::Tombstone
+        && matches!(spec.on_tombstone(), OnTombstone::Park)
+        && read_key(spec, message).is_ok();
+    reason.prospect(has_retries, may_apply)
+}
+
+fn read_key(spec: &HandlerSpec, message: &Message) -> Result<Key, String> {
     let key = caught(|| spec.key.read(message)).map_err(|error| error + &spec.key.advice(message))?;
     if spec.options.by_day {
         dated(&key, SystemTime::now())?;

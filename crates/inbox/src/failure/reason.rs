@@ -41,11 +41,12 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Returns what can still become of a dead letter. `has_retries` says whether a `failed` one is retried.
-    pub(crate) fn prospect(self, has_retries: bool, has_event_key: bool) -> Prospect {
+    /// Returns what can still become of a dead letter. `has_retries` says whether a `failed` one is retried, and
+    /// `may_apply` whether another build could apply a tombstone.
+    pub(crate) fn prospect(self, has_retries: bool, may_apply: bool) -> Prospect {
         match self {
             Self::Key | Self::Rejected | Self::Resent | Self::Collision => Prospect::Hopeless,
-            Self::Tombstone if !has_event_key => Prospect::Hopeless,
+            Self::Tombstone if !may_apply => Prospect::Hopeless,
             Self::Failed if has_retries => Prospect::Retry,
             Self::Decode | Self::Filter | Self::Tombstone | Self::Crashed => Prospect::Deploy,
             _ => Prospect::Replay,

@@ -46,6 +46,11 @@ async fn pruning(Json(event): Json<Move>, conn: &mut Connection) -> sqlx::Result
     sqlx::query("INSERT INTO moves (number) VALUES ($1)").bind(event.number).execute(conn).await.map(drop)
 }
 
+#[idempotent(consumer = "moves", key = header("event_id"), on_tombstone = skip)]
+async fn skipping(Json(event): Json<Move>, conn: &mut Connection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO moves (number) VALUES ($1)").bind(event.number).execute(conn).await.map(drop)
+}
+
 const OUTDATED: Consume = consume!(outdated);
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -149,6 +154,23 @@ async fn a_tombstone_with_an_event_key_stays_ahead_of_its_customers_return() {
         new.stop().await.unwrap();
     }))
     .await;
+}
+
+#[tokio::test]
+async fn a_tombstone_with_an_applied_id_is_parked_until_a_build_skips_it() {
+    let mut shop = Shop::new(Kafka(1)).await;
+    shop.send([(0, KNOWN)]).await;
+    shop.topic().produce(Record::tombstone().key("0").header("event_id", "0")).await;
+    shop.send([(0, KNOWN)]).await;
+    let old = shop.start(DEFAULT);
+    shop.until_open("reason IN ('tombstone', 'blocked')", 2).await;
+    old.stop().await.unwrap();
+
+    deploy(&shop).await;
+    let (_, new) = start_quickly(&shop, consume!(skipping));
+    shop.until("moves", 2).await;
+    shop.until_open("reason = 'tombstone' AND order_key IS NULL", 1).await;
+    new.stop().await.unwrap();
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use crate::api::{Inbox, Store};
 use crate::apply::cause::{
     Gap, ParkCause, blocked, collision, form_conflict, late, resent, version_conflict,
 };
+use crate::apply::read::prospect;
 use crate::apply::{Origin, ParkedMessage, park};
 use crate::calls;
 use crate::db::{ConsumerId, executable};
@@ -52,7 +53,7 @@ impl<DB: Store> Executor<'_, DB> {
         let is_overtaken = matches!(self.context.batch.origin, Origin::Direct)
             && self.handler.spec.options.order != Order::None
             && self.members[index].message.ordering_key().is_some();
-        let prospect = letter.reason.prospect(false, self.members[index].key.is_some());
+        let prospect = prospect(&self.handler.spec, letter.message, letter.reason, false);
         if rule.awaits_deploy(prospect) && !is_overtaken {
             letter.failed_build = Some(executable::current().await);
         }

@@ -12,7 +12,7 @@ use crate::apply::call::Cancel;
 use crate::apply::context::{BatchContext, CallPhase};
 use crate::apply::instance::HandlerInstance;
 use crate::apply::learned::CHANGES_ROLE;
-use crate::apply::read::DecodedMessage;
+use crate::apply::read::{self, DecodedMessage};
 use crate::apply::sharing::BatchMonitor;
 use crate::apply::units::BatchUnits;
 use crate::apply::{Batch, BatchDone, BatchFailure, Origin, Times, holding};
@@ -123,7 +123,7 @@ fn machine<DB: Store>(
     };
     let prospect = |decoded: &DecodedMessage<'_>| {
         decoded.park_cause.as_ref().map_or(Prospect::Replay, |cause| {
-            cause.reason.prospect(context.retries.is_some(), decoded.key.is_some())
+            read::prospect(spec, decoded.message, cause.reason, context.retries.is_some())
         })
     };
     let machine = machine.holding(members.iter().map(|decoded| (decoded.hold, prospect(decoded))).collect());
