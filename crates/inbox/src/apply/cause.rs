@@ -54,11 +54,18 @@ pub(super) fn resent(earlier: Option<i64>, attempts: u32) -> ParkCause {
     ParkCause { reason: Reason::Resent, error, attempts }
 }
 
+/// Ends the error of a blocked message that could not be read, and so was not checked for lateness.
+pub(super) const IS_UNREAD: &str = "; it could not be read either";
+
 /// Describes a message blocked by an earlier dead letter with the same message key.
-pub(super) fn blocked() -> ParkCause {
+pub(super) fn blocked(is_unread: bool) -> ParkCause {
     let error = "blocked by an earlier dead letter with the same message key; replay that \
                  dead letter first";
-    ParkCause { reason: Reason::Blocked, error: error.to_owned(), attempts: 0 }
+    ParkCause {
+        reason: Reason::Blocked,
+        error: [error, if is_unread { IS_UNREAD } else { "" }].concat(),
+        attempts: 0,
+    }
 }
 
 /// Describes an event whose version another event already used.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::cause::ParkCause;
+use super::cause::{IS_UNREAD, ParkCause};
 use super::rate_gate::Place;
 use super::read::DecodedMessage;
 use super::units::unit_of;
@@ -143,7 +143,7 @@ impl BatchRow {
             may_take_key: row.order_key.is_none() && row.ordering_key().is_some() && row.has_failed(),
             has_failed: row.has_failed(),
             is_unknown: row.has_reason(Reason::Unknown),
-            may_be_late: row.awaits_deploy && !row.began_as_job(),
+            may_be_late: (row.awaits_deploy || row.error.ends_with(IS_UNREAD)) && !row.began_as_job(),
             follows_doubt: transitions::follows_doubt(row) && !row.has_reason(Reason::Unknown),
             failed_row: transitions::failed_row(row),
             submitted_at: row.began_as_job().then_some(row.parked_at),

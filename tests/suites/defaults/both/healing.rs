@@ -252,15 +252,15 @@ async fn a_deploy_leaves_to_a_person_what_may_no_longer_be_wanted() {
 #[tokio::test]
 async fn a_deploy_neither_repeats_nor_skips_an_event_whose_key_may_have_been_pruned() {
     let shop = Shop::new(Kafka(1)).await;
-    for (number, year) in [(0, 2021), (1, 2100)] {
-        let record = Record::new(format!(r#"{{"number": {number}, "customer": 0, "city": ""}}"#))
-            .key(number.to_string());
+    // The last one waits behind the second.
+    for (number, key, year) in [(0, "a", 2021), (1, "b", 2100), (2, "b", 2021)] {
+        let record = Record::new(format!(r#"{{"number": {number}, "customer": 0, "city": ""}}"#)).key(key);
         let record =
             record.header("event_id", number.to_string()).header("at", format!("{year}-01-01T00:00:00Z"));
         shop.topic().produce(record).await;
     }
     let old = shop.start(OUTDATED);
-    shop.until_open("reason = 'decode'", 2).await;
+    shop.until_open("reason IN ('decode', 'blocked')", 3).await;
     old.stop().await.unwrap();
     let (_, new) = start_quickly(&shop, consume!(pruning));
     shop.until("{}sweeps", 1).await;
@@ -268,7 +268,7 @@ async fn a_deploy_neither_repeats_nor_skips_an_event_whose_key_may_have_been_pru
     shop.execute("UPDATE {}sweeps SET forgotten_before = 100000000").await;
     deploy(&shop).await;
     shop.until("moves WHERE number = 1", 1).await;
-    shop.until_open("reason = 'late'", 1).await;
+    shop.until_open("reason = 'late'", 2).await;
     assert_eq!(shop.applied().await, [1]);
 
     replays::request(&shop.pool, &Selection { letters: vec![1], ..Selection::default() }).await.unwrap();

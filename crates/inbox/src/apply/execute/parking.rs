@@ -90,7 +90,10 @@ impl<DB: Store> Executor<'_, DB> {
             return resent(decoded.and_then(|decoded| decoded.answered_by), attempts);
         }
         if machine.is_blocked(index) {
-            return blocked();
+            let cause = decoded.and_then(|decoded| decoded.park_cause.as_ref());
+            return blocked(
+                cause.is_some_and(|cause| cause.reason.prospect(false, true) == Prospect::Deploy),
+            );
         }
         if let Some(version) = decoded.as_ref().and_then(|decoded| decoded.version.as_ref())
             && let Some(guard) = self.handler.spec.versions
