@@ -119,6 +119,8 @@ on_both! {
         for (consumer, name, delay) in [
             ("timeouts", "extended", Duration::ZERO),
             ("timeouts", "kept", Duration::ZERO),
+            ("timeouts", "unread", Duration::ZERO),
+            ("deadlines", "unread", HOUR),
             ("timeouts", "shortened", HOUR),
             ("deadlines", "extended", HOUR),
             ("deadlines", "shortened", Duration::ZERO),
@@ -126,14 +128,16 @@ on_both! {
             let job = Job::untyped(consumer, &()).id(format!("{consumer} {name}"));
             schedule(&fixture, Timer::after(delay, job).name(name)).await;
         }
-        until("three timers have fired", async || {
+        until("four timers have fired", async || {
             handstamp_inbox::timers::fire(&fixture.pool, 0).await.unwrap();
-            fixture.cli.json(["jobs", "list", "--json"]).await.as_array().map(Vec::len) == Some(3)
+            fixture.cli.json(["jobs", "list", "--json"]).await.as_array().map(Vec::len) == Some(4)
         })
         .await;
+        let parked = "was_stored = true, reason = 'decode', replay_at = NULL, failed_build = 1";
+        fixture.execute(&format!("UPDATE handstamp.dead_letters SET {parked} WHERE timer_name = 'unread'")).await;
 
         let merged = fixture.cli.run(["consumers", "merge", "timeouts", "deadlines", "--yes"]).await;
-        assert_has(merged.done(), "2 job(s) or timer(s) stay");
+        assert_has(merged.done(), "3 job(s) or timer(s) stay");
         run_pending(&Worker::builder(fixture.pool.clone()).state(Arc::clone(&runs)).consume_enqueued::<renamed>()).await.unwrap();
         runs.lock().unwrap().sort();
         assert_eq!(*runs.lock().unwrap(), ["deadlines shortened", "timeouts kept"]);

@@ -21,7 +21,8 @@ const NAMES: Fragments = &[(
     "SELECT name FROM handstamp.timers WHERE consumer = {consumer} AND name IS NOT NULL
      UNION ALL
      SELECT timer_name FROM handstamp.dead_letters
-     WHERE consumer = {consumer} AND timer_name IS NOT NULL AND closed_at IS NULL AND replay_at IS NOT NULL AND NOT {is_period}",
+     WHERE consumer = {consumer} AND timer_name IS NOT NULL AND closed_at IS NULL
+       AND (replay_at IS NOT NULL OR failed_build IS NOT NULL) AND NOT {is_period}",
 )];
 
 /// What [`merge`] moves.
