@@ -31,8 +31,12 @@ pub(crate) async fn confirm(session: &mut dyn Session, idempotency_key: &str) ->
         UPDATE handstamp.leases SET confirmed = true
         WHERE effect = $1 AND CASE WHEN $2 = '' THEN substr(idempotency_key, 1, 3) <> 'db='
                                    ELSE substr(idempotency_key, 1, length($2)) = $2 END RETURNING ''";
+    // After `rename_calls`, the lease's id no longer derives from the provider's key.
+    const RENAMED: &str =
+        "UPDATE handstamp.leases SET confirmed = true WHERE idempotency_key = $1 RETURNING ''";
     let (prefix, key) = split_prefix(idempotency_key);
-    session.has_rows(CONFIRM, &[effect(key)[..].into(), prefix.into()]).await
+    Ok(session.has_rows(CONFIRM, &[effect(key)[..].into(), prefix.into()]).await?
+        || session.has_rows(RENAMED, &[idempotency_key.into()]).await?)
 }
 
 /// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose waiting rows were dropped.

@@ -232,6 +232,11 @@ async fn a_dropped_call_is_not_repeated_under_a_new_name() {
         bank.submit(Job::untyped("new", &order)).await;
         let worker = worker().consume_enqueued::<new_name>();
         run_with_retries(&worker).expect_parked(verdict.is_none().into()).await.unwrap();
-        assert_eq!(bank.provider.0.lock().unwrap().len(), 1, "{is_merged}, {verdict:?}");
+        let calls = bank.provider.0.lock().unwrap().clone();
+        assert_eq!(calls.len(), 1, "{is_merged}, {verdict:?}");
+        assert_eq!(
+            confirm_call(&mut *pool.acquire().await.unwrap(), &calls[0]).await.unwrap(),
+            verdict.is_none()
+        );
     }
 }
