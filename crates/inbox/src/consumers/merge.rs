@@ -9,8 +9,8 @@ use crate::calls;
 use crate::db::{Consumer, Fragments, Timed as _, audit, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::layout::{self, InboxLayout};
-use crate::timers::schedules::IS_PERIOD;
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
+use crate::waiting::job_state::IS_PERIOD;
 use crate::waiting::transitions;
 
 const STEP: &str = "merging the consumers";

@@ -2,11 +2,10 @@
 //!
 //! The caller changes the timer first. That waits for a transaction that is firing it, so these statements see its job.
 
-use super::schedules::IS_PERIOD;
 use super::timing::Timing;
 use crate::db::{Session, Syntax, Value, expand};
 use crate::jobs::{JobState, JobStatus};
-use crate::waiting::job_state::JOB_STATE;
+use crate::waiting::job_state::{IS_PERIOD, JOB_STATE};
 use crate::waiting::transitions::{supersede_parked, withdraw_job};
 
 /// The counterpart of PostgreSQL's routine `timer_jobs`.

@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::jobs::Submitter;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use crate::waiting::job_state::IS_PERIOD;
 use handstamp_core::message::{Headers, Message, Period};
 use handstamp_core::record::NewEvent;
 use handstamp_schedule::{Firing, InvalidSchedule, Occurrence, Schedule};
@@ -31,10 +32,6 @@ const UNFINISHED: &str = "
     SELECT true FROM handstamp.dead_letters d {indexed dead_letters_series}
     WHERE d.consumer = t.consumer AND substr(headers, 31, 22) = {series}
       AND replay_at IS NOT NULL AND {is_period}";
-/// Whether a job's second header is [`Period::DUE`], where [`with_period`] puts it. The index `dead_letters_series` and the
-/// routine `withdraw_timer_jobs` have copies.
-pub(crate) const IS_PERIOD: (&str, &str) =
-    ("is_period", "substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565}");
 const IS_IDLE: &str = "({unfinished} LIMIT 1) IS NULL";
 pub(super) const ON_POSTGRES: Fragments = &[
     IS_PERIOD,

@@ -13,6 +13,11 @@ pub(crate) const IS_JOB: (&str, &str) = (
       AND ({position d.headers, {bytes 000000086576656e745f6964}} > 0 OR d.erased_at IS NOT NULL))",
 );
 
+/// Whether a job's second header is `period_due`, where its schedule puts it. The index `dead_letters_series` and the routine
+/// `withdraw_timer_jobs` have copies.
+pub(crate) const IS_PERIOD: (&str, &str) =
+    ("is_period", "substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565}");
+
 /// The name of the [`JobState`] of the row `d`. An applied job has a row only if it was once parked.
 ///
 /// An application may replace a `failed` job, so one that a deploy can release is `retrying` for `MAX_RELEASE_AGE`.

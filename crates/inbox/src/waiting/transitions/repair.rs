@@ -4,8 +4,8 @@ use uuid::Uuid;
 
 use crate::db::{ConsumerId, Timed as _, expand, sql};
 use crate::failure::Failure;
-use crate::timers::schedules::IS_PERIOD;
 use crate::transaction::TransactionStore;
+use crate::waiting::job_state::IS_PERIOD;
 use crate::waiting::{CORRECTED, WaitingRow};
 use handstamp_core::message::Message;
 
